@@ -19,11 +19,13 @@ from langgraph.graph import START, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Send, interrupt
 from statehouse.conversations import Placeholder
+from statehouse.conversations._threads.outlining import OutlineMemo
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
 from tests.frameworks.conversation_data import CHANNELS, config
 from tests.frameworks.importing_support import run
+from tests.helpers.outlines import check_outline
 
 SEEDS = range(*map(int, os.environ.get("GRAPH_SEEDS", "0,9").split(",")))
 DURABILITIES = ("sync", "async", "exit")
@@ -61,7 +63,8 @@ class Generator:
     def update(self, random, label, removable=()):
         update = {key: random.choice(VALUES) for key in random.sample(PLAIN_KEYS, 2)}
         update |= random.choice([{}, {"log": [label]}, {"total": 1}, {"events": [label]}])
-        messages = [AIMessage(label, id=label)]
+        usage = {"input_tokens": len(label), "output_tokens": 0, "total_tokens": len(label)}
+        messages = [AIMessage(label, id=label, usage_metadata=usage)]
         if removable and random.random() < 0.5:
             old = random.choice(removable)
             messages.insert(
@@ -169,6 +172,7 @@ def check_checkpoint(client, snapshot):
 
 def check_latest(client, graph, thread):
     conversation = conversations.read(client, thread["configurable"]["thread_id"])
+    check_outline(client, conversation.agent_id)
     live = graph.get_state(thread)
     check_state(conversation, graph.get_state(live.config).values)
     assert message_rows(conversation.messages) == message_rows(live.values["messages"])
@@ -199,12 +203,14 @@ def check_history(client, graph, thread):
 def test_every_checkpoint_decodes_to_its_state(statehouse, seed):
     generator, thread = Generator(seed), config("t")
     graph = generator.builder().compile(checkpointer=StatehouseSaver(statehouse))
+    memo = OutlineMemo()
     for number in range(7):
         if number == 4:
             statehouse.fork("t", "fork")
-            thread = config("fork")
+            thread, memo = config("fork"), OutlineMemo()
         generator.call(graph, thread, number)
         check_latest(statehouse, graph, thread)
+        check_outline(statehouse, thread["configurable"]["thread_id"], memo=memo)
     check_history(statehouse, graph, thread)
 
 

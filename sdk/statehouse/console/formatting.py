@@ -12,6 +12,7 @@ from markupsafe import Markup, escape
 
 from statehouse import ReplayEvent
 from statehouse._text_matching import is_json_document
+from statehouse._values.formatting import span
 from statehouse.conversations import Placeholder
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
@@ -201,17 +202,6 @@ def trace_id(traceparent: str) -> str:
     """Extract the trace ID from a W3C traceparent, or return "" if it is invalid."""
     match = re.fullmatch(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}", traceparent)
     return match[1] if match else ""
-
-
-def span(seconds: float) -> str:
-    """Format a duration, such as `45 s`, `12 min`, `3 h` or `5 d`."""
-    seconds = max(0.0, seconds)
-    if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
-    for unit, length_s, threshold_s in (("d", 86400, 172_800), ("h", 3600, 7200), ("min", 60, 60)):
-        if seconds >= threshold_s:
-            return f"{seconds // length_s:.0f} {unit}"
-    return f"{seconds:.0f} s"
 
 
 def dollars(amount: float) -> str:

@@ -10,6 +10,7 @@ from uuid import uuid4
 import msgspec
 import pytest
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._threads.outlining import OutlineMemo, read_outline
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
@@ -22,6 +23,7 @@ from statehouse import (
     conversations,
 )
 from tests.helpers.conversations import EXPECTED, load_recording, outline
+from tests.helpers.outlines import check_outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
@@ -486,3 +488,23 @@ def test_entries_that_were_stored_ahead_of_their_conversation_cannot_be_resumed(
         conversations.tag_thread(tx, "store", "pydantic-ai")
     (commit,) = conversations.decode_commits(client, "store", client.replay("store")).values()
     assert [step.resume for step in commit.steps] == [None]
+
+
+@pytest.mark.parametrize(
+    "agent_id", [*SESSIONS, "refund-list", "refund-delta", "nested", "exit", "encrypted"]
+)
+def test_an_outline_agrees_with_the_full_decoder(recorded, agent_id):
+    check_outline(recorded, agent_id, conversations.list_paths(recorded, agent_id)[0])
+
+
+def test_the_outline_of_a_session_has_whole_runs_and_follows_new_items(client):
+    agent_id, memo = "openai-agents/long", OutlineMemo()
+    for question, count in (("First", 60), ("Second", 50), ("Third", 1)):
+        with client.begin_transaction() as tx:
+            tx.append(agent_id, "item/", {"role": "user", "content": question})
+            for _ in range(count):
+                tx.append(agent_id, "item/", {"role": "assistant", "content": "Working"})
+        whole = check_outline(client, agent_id, memo=memo)
+    assert [run.totals.steps for run in whole.runs] == [61, 51, 2]
+    latest = read_outline(client, agent_id, memo.commit_ts, limit=20)
+    assert [(run.input, run.totals.steps) for run in latest.runs] == [("Second", 51), ("Third", 2)]

@@ -6,13 +6,14 @@ into the types of `model`, so that the console, the CLI and tracing need not kno
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pkgutil import resolve_name
 from typing import Any, Final
 
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
+from statehouse.conversations._decoding.abridging import abridged_step
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import LABELS, Labels, ThreadStatus
 from statehouse.conversations.model import Conversation, Interrupt, Message, Step, Thread
@@ -28,6 +29,26 @@ _BUILT_IN: Final = (
     "statehouse.integrations.claude.decoder:ClaudeDecoder",
     "statehouse.integrations.pydantic_ai.decoder:PydanticAIDecoder",
 )
+
+_OUTLINE_PAGE_STEPS: Final = 40
+
+
+@dataclass(slots=True)
+class OutlineCache:
+    """What a decoder keeps between the outlines of one agent. An erasure discards it.
+
+    Attributes:
+        content: Whatever the decoder stored here.
+        changes: The keys that have changed since, each with whether it was deleted.
+    """
+
+    content: Any = None
+    changes: list[tuple[str, bool]] = field(default_factory=list)
+
+    def take_changes(self) -> list[tuple[str, bool]]:
+        """Return the changes, and forget them."""
+        changes, self.changes = self.changes, []
+        return changes
 
 
 class Decoder(ABC):
@@ -116,6 +137,46 @@ class Decoder(ABC):
             return {}
         return (await self.read(source, paths, step.path, 1, None)).state
 
+    async def outline(
+        self,
+        source: Source,
+        paths: list[str],
+        path: str,
+        limit: int | None,
+        before: str | None,
+        cache: OutlineCache,
+    ) -> Conversation:
+        """Read a page for the console's totals and its picture of a run.
+
+        The page begins with a whole run, even if that exceeds `limit`. Its steps need only their
+        usage, their errors and the start of their texts. By default they come from `read`.
+        """
+        has_deletions = any(is_deleted for _, is_deleted in cache.take_changes())
+        if has_deletions or not isinstance(cache.content, dict):
+            cache.content = {}
+        known: tuple[Step, ...] = cache.content.get(path, ())
+        size = (limit or 0) + _OUTLINE_PAGE_STEPS
+        while True:
+            page = await self.read(source, paths, path, size, before)
+            steps = tuple(map(abridged_step, page.steps))
+            if page.earlier is None:
+                break
+            spare = range(1, len(steps) - limit + 1) if limit else ()
+            if starts := [index for index in spare if steps[index].starts_run]:
+                if page.earlier == steps[0].id:  # Then any step's id is a cursor.
+                    steps = steps[starts[-1] :]
+                    page = replace(page, earlier=steps[0].id)
+                break
+            # A page's first step lacks what `read` infers from the step before it.
+            if not limit and len(steps) > 1 and steps[1] in known:
+                steps = known[: known.index(steps[1])] + steps[1:]
+                page = replace(page, earlier=None)
+                break
+            size *= 8
+        if page.earlier is None and before is None:
+            cache.content[path] = steps
+        return replace(page, steps=steps, messages=(), state={})
+
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""
         return {}
@@ -184,6 +245,10 @@ class Decoder(ABC):
         It is called only for a thread whose attributes have a status or have overflowed.
         """
         return tagged
+
+    async def unfinished(self, sources: Sequence[Source]) -> set[str]:
+        """Return the agents whose last run is known to have more to do. Called for each list."""
+        return set()
 
 
 @cache

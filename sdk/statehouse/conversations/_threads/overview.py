@@ -5,13 +5,19 @@ Each function reads only one end of the thread, so its cost does not depend on t
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._decoding.tagging import UNINDEXED, Labels
-from statehouse.conversations._threads.threads import find_threads, position_of, stored_labels
+from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
+from statehouse.conversations._threads.threads import (
+    find_threads,
+    position_of,
+    status_in,
+    stored_labels,
+)
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
 from statehouse.errors import (
@@ -89,6 +95,43 @@ async def labels_of(client: AsyncStatehouse, agent_id: str, at: int) -> Labels:
     except PointOutOfRangeError:  # Nothing has been committed yet.
         return Labels()
     return labels.redacted()
+
+
+@for_both_clients
+async def mark_unfinished(client: AsyncStatehouse, threads: list[Thread], at: int) -> list[Thread]:
+    """Return a page of threads, with the status `unfinished` where the last run has more to do.
+
+    Such a run may still be going, or may have been killed: a process that dies leaves no record.
+    """
+    sources: dict[str, list[Source]] = {}
+    for thread in threads:
+        if thread.status is None:
+            sources.setdefault(thread.framework, []).append(Source(client, thread.agent_id, at))
+    unfinished: set[str] = set()
+    for framework, group in sources.items():
+        if decoder := decoder_of(framework):
+            with suppress(*UNREADABLE):
+                unfinished |= await decoder.unfinished(group)
+    return [
+        replace(thread, status="unfinished") if thread.agent_id in unfinished else thread
+        for thread in threads
+    ]
+
+
+@for_both_clients
+async def status_of(client: AsyncStatehouse, framework: str, agent_id: str, at: int) -> str | None:
+    """Return the status that a list shows for a thread."""
+    decoder, source = decoder_of(framework), Source(client, agent_id, at)
+    if decoder is None:
+        return None
+    try:
+        attributes = await client.get_attributes(agent_id, at=at)
+        status = status_in(attributes)
+        if status is not None or OVERFLOW in attributes:
+            status = await decoder.status(source, status)
+        return status or ("unfinished" if await decoder.unfinished([source]) else None)
+    except UNREADABLE:
+        return None
 
 
 @for_both_clients

@@ -5,10 +5,10 @@ Requires the `prices` extra. Without it, every cost is None.
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
-from statehouse.conversations.model import Message
+from statehouse.conversations.model import Message, TokenUsage
 
 _DECIMAL_PLACES: Final = 9
 """Enough for the price of one token, and few enough to hide the error of adding floats."""
@@ -73,11 +73,17 @@ def cost_of_messages(messages: Iterable[Message], at: datetime | None = None) ->
     for message in messages:
         if message.usage is None:
             continue
-        cost = estimate_cost(message.model, message.usage.to_dict(), at=at)
+        cost = _cost_of_call(message.model, message.usage, at)
         if cost is None:
             return None
         total = round((total or 0) + cost, _DECIMAL_PLACES)
     return total
+
+
+@lru_cache(maxsize=16_384)
+def _cost_of_call(model: str, usage: TokenUsage, at: datetime | None) -> float | None:
+    """The console adds up all calls of a live run after each step."""
+    return estimate_cost(model, usage.to_dict(), at=at)
 
 
 def has_list_prices() -> bool:

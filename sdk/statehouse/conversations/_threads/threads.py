@@ -353,7 +353,7 @@ class _ThreadSearch:
         if not labels.includes(self.labels):
             return None
 
-        status = _status_in(attributes)
+        status = status_in(attributes)
         thread_id = agent.agent_id
         if decoder is not None:
             # A status in the attributes may be outdated, and one may have been lost to an overflow.
@@ -413,7 +413,7 @@ class _OrderedResults:
             yield Scanned(_for_display(self._waiting.pop()), self.searched)
 
 
-def _status_in(attributes: Mapping[str, list[str]]) -> ThreadStatus | None:
+def status_in(attributes: Mapping[str, list[str]]) -> ThreadStatus | None:
     """Return the status in a thread's attributes. Parallel tasks can leave both; a failure wins."""
     statuses = attributes.get(STATUS, ())
     if "failed" in statuses:

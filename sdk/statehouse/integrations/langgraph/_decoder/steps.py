@@ -126,7 +126,7 @@ async def read_transitions(
     await reader.load_next_nodes([*parents, *(child for _, child in edges)])
     transitions = []
     for (parent, child), change in zip(edges, await channel.changes(edges), strict=True):
-        transition = await _read_tasks(reader, parent) if parent else Transition(None, None, [], [])
+        transition = await read_tasks(reader, parent) if parent else Transition(None, None, [], [])
         transition.child, transition.change = child, change
         if child.source != "loop":
             # Results that this child did not use belong to another branch.
@@ -137,7 +137,7 @@ async def read_transitions(
         if not channel.additions_only:
             await _drop_unchanged_files(reader, transition)
         await _read_run_start(reader, channel, transition)
-        if child.source in ("loop", "update") and not await _has_work(reader, parent, child):
+        if child.source in ("loop", "update") and not await has_work(reader, parent, child):
             transition.ends_run = None if child.has_node_channels else True
             if child.source == "loop" and not reader.keys.ns:
                 transition.output = await channel.last_message(child)
@@ -145,7 +145,7 @@ async def read_transitions(
     return transitions
 
 
-async def _has_work(reader: GraphReader, parent: Checkpoint | None, child: Checkpoint) -> bool:
+async def has_work(reader: GraphReader, parent: Checkpoint | None, child: Checkpoint) -> bool:
     """Return whether a checkpoint starts any task."""
     for node in child.next_nodes:
         # A trigger lasts one step, but stays forever if its node has been removed from the graph.
@@ -163,7 +163,7 @@ async def read_pending(
 ) -> Transition:
     """Read the results of the tasks that a checkpoint started, before another applies them."""
     await reader.load_next_nodes([checkpoint])
-    transition = await _read_tasks(reader, checkpoint)
+    transition = await read_tasks(reader, checkpoint)
     for task in transition.tasks:
         transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
     if not channel.additions_only:
@@ -242,9 +242,13 @@ async def _caller_messages(reader: GraphReader, checkpoint: Checkpoint) -> list[
     return []
 
 
-async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
+async def read_tasks(
+    reader: GraphReader, checkpoint: Checkpoint, sends: list[Any] | None = None
+) -> Transition:
+    """Read the tasks that a checkpoint started, and its `Send`s unless they are given."""
     (tasks,) = await reader.tasks([checkpoint])
-    (sends,) = await reader.values([(checkpoint, SENDS)])
+    if sends is None:
+        (sends,) = await reader.values([(checkpoint, SENDS)])
     tasks = [task for task in tasks if any(name != RESUME for name, _ in task.writes)]
     tasks = [task for task in tasks if not _is_exit_record(task, checkpoint)]
     return Transition(checkpoint, None, tasks, as_list(sends))

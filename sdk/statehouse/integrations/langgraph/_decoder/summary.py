@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._values.names import is_shortened
 from statehouse.conversations._decoding.source import Source
@@ -12,6 +12,7 @@ from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
+from statehouse.integrations.langgraph._decoder.steps import has_work
 from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
@@ -24,6 +25,9 @@ from statehouse.models.state import Get, Scan
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
+
+_THREADS_PER_REQUEST: Final = 500
+_RECENT_CHECKPOINTS: Final = 8
 
 
 async def thread_id(source: Source) -> str:
@@ -128,3 +132,30 @@ async def finished_threads(client: AsyncStatehouse, agent_ids: Sequence[str]) ->
             pending_writes.append(Scan(graph.thread, graph.writes(newest.value), limit=1))
     results = await client.read(*pending_writes, preview_bytes=0)
     return {query.agent_id for query, rows in zip(pending_writes, results, strict=True) if not rows}
+
+
+async def unfinished_threads(sources: Sequence[Source]) -> set[str]:
+    """Return the agents of the threads whose last run has more to do."""
+    unfinished = set()
+    for start in range(0, len(sources), _THREADS_PER_REQUEST):
+        batch = sources[start : start + _THREADS_PER_REQUEST]
+        finished = await finished_threads(batch[0].client, [source.agent_id for source in batch])
+        for source in batch:
+            if source.agent_id not in finished and await _is_unfinished(source):
+                unfinished.add(source.agent_id)
+    return unfinished
+
+
+async def _is_unfinished(source: Source) -> bool:
+    reader = GraphReader(source, "")
+    head = await reader.latest(_RECENT_CHECKPOINTS)
+    chain = await reader.ancestry(head, _RECENT_CHECKPOINTS) if head else []
+    await reader.load_next_nodes(chain)
+    while chain:
+        child = chain.pop()
+        if not await has_work(reader, chain[-1] if chain else None, child):
+            return False
+        # `update_state` can give a finished thread a next node, but it starts no run.
+        if child.source != "update":
+            return True
+    return False

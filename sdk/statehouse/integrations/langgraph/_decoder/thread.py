@@ -9,6 +9,7 @@ from typing import Any, Final
 from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
+from statehouse.conversations._decoding.decoders import OutlineCache
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, ThreadStatus
 from statehouse.conversations._files import FILES
@@ -33,6 +34,11 @@ from statehouse.integrations.langgraph._decoder.changes import Edge, MessageChan
 from statehouse.integrations.langgraph._decoder.files import is_deep_agent, with_writes
 from statehouse.integrations.langgraph._decoder.functional import PREVIOUS, split_input
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
+from statehouse.integrations.langgraph._decoder.outline import (
+    OutlineReader,
+    ThreadCache,
+    outermost_call,
+)
 from statehouse.integrations.langgraph._decoder.redaction import redacted_record
 from statehouse.integrations.langgraph._decoder.resume_code import code_of_resume
 from statehouse.integrations.langgraph._decoder.serialization import MESSAGES
@@ -40,7 +46,6 @@ from statehouse.integrations.langgraph._decoder.state import message_channel, ot
 from statehouse.integrations.langgraph._decoder.steps import (
     INPUT_STEP_SUFFIX,
     StepBuilder,
-    Transition,
     pending_messages,
     read_pending,
     read_transitions,
@@ -142,6 +147,10 @@ class LangGraphDecoder(Decoder):
         """Read the status from the tasks: the attribute stays until the next checkpoint."""
         return await summary.status(source)
 
+    async def unfinished(self, sources: Sequence[Source]) -> set[str]:
+        """Return the threads whose latest checkpoint starts a task."""
+        return await summary.unfinished_threads(sources)
+
     def records_reads(self, commits: Sequence[ReplayEvent]) -> bool:
         """The saver records what each step read from the store."""
         return True
@@ -198,6 +207,23 @@ class LangGraphDecoder(Decoder):
             # No checkpoint has the step's files while a parallel task runs, or after that failed.
             state[FILES] = with_writes(state.get(FILES, {}), [step.updates[FILES]])
         return state
+
+    async def outline(
+        self,
+        source: Source,
+        paths: list[str],
+        path: str,
+        limit: int | None,
+        before: str | None,
+        cache: OutlineCache,
+    ) -> Conversation:
+        """Read whole turns from the results of their tasks, without rebuilding any state."""
+        if not isinstance(cache.content, ThreadCache):
+            cache.content = ThreadCache()
+        for key, is_deleted in cache.take_changes():
+            cache.content.note_change(key, is_deleted=is_deleted)
+        reader = _ThreadOutliner(source, _subgraphs_of(paths), source, cache.content)
+        return await reader.read(path, limit, before, with_abandoned=True)
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return artifacts and content blocks, delta channels, and the data of unfinished tasks."""
@@ -352,7 +378,7 @@ class _ThreadReader:
             self._subgraphs.update(_subgraphs_of(paths))
         branch = _Branch(edges)
         for transition, steps in zip(transitions, steps_by_transition, strict=True):
-            branch.steps += await self._all_with_subgraphs(steps, transition, limit)
+            branch.steps += await self._all_with_subgraphs(steps, transition.parent, limit)
             if transition.child is None:
                 branch.pending = steps
             elif branch.steps:
@@ -402,12 +428,12 @@ class _ThreadReader:
         transition = await read_pending(reader, MessageChannel(reader, channel_name), checkpoint)
         steps = StepBuilder(reader.keys.ns, channel_name).steps(transition)
         completed = [step for step in steps if step.status == "completed" and step.messages]
-        return await self._all_with_subgraphs(completed, transition, None)
+        return await self._all_with_subgraphs(completed, checkpoint, None)
 
     async def _all_with_subgraphs(
-        self, steps: list[Step], transition: Transition, limit: int | None
+        self, steps: list[Step], parent: Checkpoint | None, limit: int | None
     ) -> list[Step]:
-        start = transition.parent.commit_ts if transition.parent else 0
+        start = parent.commit_ts if parent else 0
         return [await self._with_subgraphs(step, steps, start, limit) for step in steps]
 
     async def _with_subgraphs(
@@ -429,21 +455,21 @@ class _ThreadReader:
             is_last = step.commit_ts == max(attempts, default=step.commit_ts)
             is_current = step.status == "pending" or (is_last and not since)
             at = self._source.commit_ts if is_current else step.commit_ts
-            nested = _ThreadReader(
-                replace(self._source, commit_ts=at),
-                self._subgraphs,
-                self._outer,
-                for_history=self._for_history,
-            )
             try:
-                subgraph = await nested.read(path, limit, None, since)
+                subgraph = await self._subgraph(path, limit, since, at)
             except TrimmedError:
                 continue  # Retention removed this call's state, which must not hide the thread.
             previous = max((ts for ts in attempts if ts < step.commit_ts), default=0)
             steps = tuple(inner for inner in subgraph.steps if inner.commit_ts > previous)
             steps = _finished(steps) if step.status == "completed" else steps
             subgraphs += [replace(subgraph, steps=steps)] if steps else []
-        return replace(step, subgraphs=tuple(subgraphs))
+        return replace(step, subgraphs=tuple(subgraphs)) if subgraphs else step
+
+    async def _subgraph(self, path: str, limit: int | None, since: int, at: int) -> Conversation:
+        """Read what a subgraph did between two commits."""
+        source = replace(self._source, commit_ts=at)
+        nested = _ThreadReader(source, self._subgraphs, self._outer, for_history=self._for_history)
+        return await nested.read(path, limit, None, since)
 
     async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
         """Return the subgraphs of a running task. Its id is stored only in their paths."""
@@ -467,6 +493,90 @@ class _ThreadReader:
             for path, row in zip(paths, rows, strict=True)
             if not isinstance(row, Placeholder) and row.commit_ts > step.commit_ts
         ]
+
+
+class _ThreadOutliner(_ThreadReader):
+    """Reads the graphs of one thread with abridged steps. Subgraphs are read whole."""
+
+    def __init__(
+        self, source: Source, subgraphs: _Subgraphs, outer: Source, cache: ThreadCache
+    ) -> None:
+        super().__init__(source, subgraphs, outer)
+        self._cache = cache
+
+    async def read(
+        self,
+        path: str,
+        limit: int | None,
+        before: str | None,
+        since: int = 0,
+        *,
+        with_abandoned: bool = False,
+    ) -> Conversation:
+        """Read the turns that end at the checkpoint `before`, with only commits after `since`."""
+        source, reader = self._source, self._reader(path)
+        conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
+        chain, limit = await reader.whole_turns(limit, before, since)
+        edges, earlier = _page(chain, limit, since) if chain else ([], None)
+        if not edges:
+            return conversation
+        last = next((child for _, child in reversed(edges) if not child.loss), chain[-1])
+        name = await message_channel(reader, last)
+        current = await self._decode(reader, name, edges, None, with_pending=not before)
+        abandoned: list[AbandonedBranch] = []
+        if with_abandoned:
+            abandoned = await self._abandoned(reader, name, current, is_latest_page=not before)
+        return replace(
+            conversation, steps=tuple(current.steps), earlier=earlier, abandoned=tuple(abandoned)
+        )
+
+    def _reader(self, path: str) -> OutlineReader:
+        return OutlineReader(self._source, path, self._outer, self._cache)
+
+    async def _decode(
+        self,
+        reader: GraphReader,
+        channel_name: str,
+        edges: Sequence[Edge],
+        limit: int | None,
+        *,
+        with_pending: bool,
+    ) -> _Branch:
+        outliner, branch = self._reader(reader.keys.ns), _Branch(edges)
+        steps_by_edge = await outliner.steps(channel_name, edges)
+        for (parent, child), steps in zip(edges, steps_by_edge, strict=True):
+            branch.steps += await self._all_with_subgraphs(steps, parent, None)
+            if branch.steps:
+                branch.last_step_ids[child.id] = branch.steps[-1].id
+        _, last = edges[-1]
+        if with_pending and not last.loss:
+            pending = await outliner.pending_steps(last)
+            branch.steps += await self._all_with_subgraphs(pending, last, None)
+        return branch
+
+    async def _discarded_steps(
+        self, reader: GraphReader, channel_name: str, checkpoint: Checkpoint
+    ) -> list[Step]:
+        if not checkpoint.may_start_tasks:
+            return []
+        steps = await self._reader(reader.keys.ns).pending_steps(checkpoint)
+        completed = [step for step in steps if step.status == "completed" and step.messages]
+        return await self._all_with_subgraphs(completed, checkpoint, None)
+
+    async def _subgraph(self, path: str, limit: int | None, since: int, at: int) -> Conversation:
+        source = replace(self._source, commit_ts=at)
+        call = outermost_call(GraphKeys(source.agent_id, path).segment)
+        known = self._cache.subgraphs.setdefault(call, {})
+        # A subgraph's latest outline stays valid until one of its keys is written.
+        key = path, since, 0 if at == self._outer.commit_ts else at
+        if key not in known:
+            nested = _ThreadOutliner(source, self._subgraphs, self._outer, self._cache)
+            try:
+                known[key] = await nested.read(path, None, None, since)
+            except TrimmedError:
+                lost = Step(f"{path}/{at}/earlier", at, EARLIER, path=path)
+                known[key] = Conversation("langgraph", source.agent_id, path, at, steps=(lost,))
+        return known[key]
 
 
 def _own_steps(steps: Sequence[Step], shown: Mapping[str, Step], *, suffix: str) -> list[Step]:

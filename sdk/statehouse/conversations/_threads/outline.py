@@ -1,0 +1,286 @@
+"""The outline of a conversation: its numbered steps, and the totals of its runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from functools import cached_property
+
+from statehouse.conversations._decoding.abridging import CHANGED_FILES, MERGED_STEPS, abridged_page
+from statehouse.conversations._threads.prices import cost_of_messages
+from statehouse.conversations.model import (
+    EARLIER,
+    INPUT,
+    UPDATE,
+    AbandonedBranch,
+    Conversation,
+    ConversationRun,
+    Message,
+    Placeholder,
+    Step,
+)
+
+
+@dataclass(slots=True, eq=False)
+class OutlineStep:
+    """What one step did.
+
+    Attributes:
+        step: The abridged step.
+        messages: Those of its messages that no earlier step has, nor any of its subagents.
+        subagents: The steps of each of its subgraphs.
+        number: Its position on the current branch, from 1, where the steps of a subagent follow
+            the one that called it. 0 if it is abandoned.
+    """
+
+    step: Step
+    messages: list[Message]
+    subagents: list[list[OutlineStep]]
+    number: int = 0
+
+    @property
+    def responses(self) -> list[Message]:
+        """One message for each of its model calls whose usage is known."""
+        return [message for message in self._generated if message.usage]
+
+    @property
+    def has_failure(self) -> bool:
+        """Whether it raised, or a tool reported an error. A subagent's failure is not its own."""
+        return self._stopped_itself("failed") or any(item.is_error for item in self._generated)
+
+    @property
+    def asks(self) -> bool:
+        """Whether it asked for approval."""
+        return self._stopped_itself("interrupted")
+
+    @property
+    def changed_files(self) -> Sequence[str]:
+        """The files that it changed. A subagent's caller only passes on the whole directory."""
+        return () if self.subagents else self.step.updates.get(CHANGED_FILES, ())
+
+    @property
+    def follows_loss(self) -> bool:
+        """Whether it stands for steps that were erased, trimmed or pruned."""
+        reasons = {item.text.reason for item in self.messages if isinstance(item.text, Placeholder)}
+        return self.step.name == EARLIER or not reasons.isdisjoint({"erased", "trimmed"})
+
+    @property
+    def may_hide_calls(self) -> bool:
+        """Whether it may have made model calls that cannot be counted."""
+        if any(isinstance(message.text, Placeholder) for message in self._generated):
+            return True
+        step = self.step
+        is_only_checkpoint = step.resume is not None and step.resume.checkpoint_id == step.id
+        if not is_only_checkpoint or step.name in (INPUT, UPDATE):
+            return False
+        # Only the final state of these steps is stored. It lacks the messages that a summary
+        # replaced, and those of any subagent that a tool ran.
+        has_tool_or_summary = any(item.role == "tool" or item.is_internal for item in self.messages)
+        return has_tool_or_summary or bool(self.step.removed)
+
+    @property
+    def _generated(self) -> list[Message]:
+        return [] if self.step.name in (INPUT, EARLIER) else self.messages
+
+    def _stopped_itself(self, status: str) -> bool:
+        if self.step.status != status:
+            return False
+        return not any(inner.step.status == status for steps in self.subagents for inner in steps)
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """What one or more runs used, with their subagents.
+
+    Attributes:
+        steps: The number of steps.
+        duration: The time that they ran, without any wait between two runs.
+        tokens: The input and output tokens.
+        cost: In US dollars, or None unless the price of every model is known.
+        lacks_steps: Whether `steps` and `duration` are only lower bounds.
+        lacks_calls: Whether `tokens` and `cost` are only lower bounds.
+    """
+
+    steps: int = 0
+    duration: timedelta = timedelta()
+    tokens: int = 0
+    cost: float | None = None
+    lacks_steps: bool = False
+    lacks_calls: bool = False
+
+    def __add__(self, other: Totals) -> Totals:
+        costs = [part.cost for part in (self, other) if part.tokens]
+        known_costs = [cost for cost in costs if cost is not None]
+        return Totals(
+            steps=self.steps + other.steps,
+            duration=self.duration + other.duration,
+            tokens=self.tokens + other.tokens,
+            cost=sum(known_costs) if costs and known_costs == costs else None,
+            lacks_steps=self.lacks_steps or other.lacks_steps,
+            lacks_calls=self.lacks_calls or other.lacks_calls,
+        )
+
+
+@dataclass(eq=False)
+class OutlineRun:
+    """One call to the framework, including any steps that the conversation has since abandoned.
+
+    Attributes:
+        page: The conversation that it belongs to.
+        previous: The run that it continued from.
+        steps: Its outermost steps.
+        is_cut: Whether some of its steps may be missing from `steps`.
+    """
+
+    page: Conversation
+    previous: OutlineRun | None
+    steps: list[OutlineStep] = field(default_factory=list)
+    is_cut: bool = False
+
+    @cached_property
+    def run(self) -> ConversationRun:
+        """Its id, status and abridged steps."""
+        steps = [item.step for item in self.steps]
+        steps = [replace(step, is_abandoned=False) if step.is_abandoned else step for step in steps]
+        return replace(self.page, steps=tuple(steps)).runs[0]
+
+    @property
+    def own_input(self) -> str:
+        """The start of the user's message with which it was called, if any."""
+        for item in self.steps:
+            if item.step.has_input or item is self.steps[0]:
+                texts = [
+                    message.text
+                    for message in item.step.messages
+                    if message.role == "user" and message.text and not message.is_internal
+                ]
+                if texts:
+                    return texts[-1]
+        return ""
+
+    @property
+    def input(self) -> str:
+        """Its own input, or else that of the run which it resumed."""
+        run = self
+        while run.previous and not (run.own_input or run.steps[0].step.has_input):
+            run = run.previous
+        return run.own_input
+
+    @cached_property
+    def ended_at(self) -> datetime | None:
+        """When its last step ended, which may be in a subagent that has not returned."""
+        times = (item.step.ended_at for item in with_subagents(self.steps))
+        return max(filter(None, times), default=None)
+
+    @cached_property
+    def totals(self) -> Totals:
+        """What it used."""
+        steps = list(with_subagents(self.steps))
+        responses = [message for item in steps for message in item.responses]
+        usages = [message.usage for message in responses if message.usage]
+        counts = [item.step.updates.get(MERGED_STEPS, 1) for item in steps]
+        is_cut = self.is_cut or any(
+            item.follows_loss or any(inner.earlier for inner in item.step.subgraphs)
+            for item in steps
+        )
+        # The time of a resuming call is not stored, so its subagent's steps show it best.
+        started_at = min(filter(None, (item.step.started_at for item in steps)), default=None)
+        duration = self.ended_at - started_at if self.ended_at and started_at else timedelta()
+        return Totals(
+            steps=sum(counts),
+            duration=max(duration, timedelta()),
+            tokens=sum(usage.input_tokens + usage.output_tokens for usage in usages),
+            cost=cost_of_messages(responses, started_at),
+            lacks_steps=is_cut or max(counts) > 1,
+            lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
+        )
+
+
+class Outline:
+    """The steps and runs of a conversation, or of its latest turns.
+
+    Attributes:
+        page: The conversation, as `Decoder.outline` returned it.
+        runs: Its runs, including abandoned ones.
+        outermost: The steps of the current branch, without those of subagents.
+        steps: All steps of the current branch, in the order of their numbers.
+    """
+
+    def __init__(self, page: Conversation) -> None:
+        self.page = page
+        self.runs: list[OutlineRun] = []
+        self._by_id: dict[str, tuple[OutlineStep, OutlineRun]] = {}
+        self.outermost = self._add_branch(AbandonedBranch("", page.steps), set())
+        positions = {step.id: index for index, step in enumerate(page.all_steps)}
+        for branch in sorted(page.abandoned, key=lambda branch: positions.get(branch.after, -1)):
+            after = self.find(branch.after)
+            earlier = page.steps_leading_to(after.step) if after else ()
+            self._add_branch(branch, {item.id for step in earlier for item in step.messages})
+        for run in self.runs:
+            # A new input drops the tasks that were running, and with them their subagents.
+            if run.previous and run.steps[0].step.has_input:
+                run.previous.is_cut |= run.previous.run.status == "pending"
+        self.steps = list(with_subagents(self.outermost))
+        for number, item in enumerate(self.steps, 1):
+            item.number = number
+
+    @classmethod
+    def of_page(cls, page: Conversation) -> Outline:
+        """Return the outline of a page that has been decoded in full."""
+        return cls(abridged_page(page))
+
+    def find(self, step_id: str) -> OutlineStep | None:
+        """Return a step of any branch or subagent."""
+        return self._by_id[step_id][0] if step_id in self._by_id else None
+
+    def run_of(self, step_id: str) -> OutlineRun | None:
+        """Return the run that a step belongs to."""
+        return self._by_id[step_id][1] if step_id in self._by_id else None
+
+    @cached_property
+    def totals(self) -> Totals:
+        """What all its runs used."""
+        return sum((run.totals for run in self.runs), Totals())
+
+    @cached_property
+    def subagent_count(self) -> int:
+        """How many subagents the current branch has. One that was resumed counts once."""
+        return len({subgraph.path for item in self.steps for subgraph in item.step.subgraphs})
+
+    @cached_property
+    def failures(self) -> list[OutlineStep]:
+        """The steps of the current branch that failed, or whose tool did."""
+        return [item for item in self.steps if item.has_failure]
+
+    def _add_branch(self, branch: AbandonedBranch, seen_ids: set[str]) -> list[OutlineStep]:
+        run = self.run_of(branch.after)
+        steps = _outline_steps(branch.steps, seen_ids)
+        for item in steps:
+            if run is None or item.step.starts_run:
+                is_cut = self.page.earlier is not None and not item.step.starts_run
+                run = OutlineRun(self.page, previous=run, is_cut=is_cut)
+                self.runs.append(run)
+            run.steps.append(item)
+            for inner in with_subagents([item]):
+                self._by_id.setdefault(inner.step.id, (inner, run))
+        return steps
+
+
+def with_subagents(steps: Iterable[OutlineStep]) -> Iterator[OutlineStep]:
+    """Yield each step, followed by those of its subagents."""
+    for item in steps:
+        yield item
+        for subagent in item.subagents:
+            yield from with_subagents(subagent)
+
+
+def _outline_steps(steps: Iterable[Step], seen_ids: set[str]) -> list[OutlineStep]:
+    """Give each message to the first step that has it: an approval or a caller writes it again."""
+    result = []
+    for step in steps:
+        subagents = [_outline_steps(subgraph.steps, seen_ids) for subgraph in step.subgraphs]
+        messages = [item for item in step.messages if not item.id or item.id not in seen_ids]
+        seen_ids.update(message.id for message in messages)
+        result.append(OutlineStep(step, messages, subagents))
+    return result

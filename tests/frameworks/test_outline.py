@@ -1,0 +1,274 @@
+"""An outline has the steps of the full decoder, and the tokens that the model reported."""
+
+import html
+import json
+import re
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+from langchain_core.messages import AIMessage, RemoveMessage
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.func import entrypoint
+from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.types import Send
+from statehouse.cli.main import run as statehousectl
+from statehouse.console.picture import LANES_MAX, Picture
+from statehouse.conversations._threads.outlining import (
+    OutlineMemo,
+    OutlineTooLargeError,
+    read_outline,
+)
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from tests.frameworks import long_run
+from tests.frameworks.conversation_data import CHANNELS, config, state_of
+from tests.frameworks.importing_support import run as run_import
+from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.outlines import check_outline
+
+USAGE = {"input_tokens": 990, "output_tokens": 10, "total_tokens": 1000}
+THREAD = config("t") | {"recursion_limit": 1000}
+
+
+@pytest.fixture(scope="module")
+def browser(statehouse_server):
+    with running_console(statehouse_server.url) as address:
+        yield Browser(address)
+
+
+@pytest.fixture
+def page(browser, statehouse):
+    def follow(path):
+        path += "" if "ns=" in path else f"&ns={statehouse.namespace}"
+        response = browser.get(path)
+        if response.status == 303:
+            return get(browser, response.headers["location"])
+        assert response.status == 200, response.text
+        return response.text
+
+    return follow
+
+
+@pytest.fixture
+def saver(statehouse):
+    return StatehouseSaver(statehouse)
+
+
+def outline_of(client, **options):
+    return read_outline(client, "t", client.head().commit_ts, **options)
+
+
+def response(text="working"):
+    return AIMessage(text, id=str(uuid4()), usage_metadata=USAGE)
+
+
+def loop(calls, channel="list", text="working", summary_at=None):
+    """A graph that calls a model a number of times after each question."""
+
+    def model(state):
+        last = state["messages"][-1]
+        number = int(last.name) + 1 if last.type == "ai" else 1
+        messages = [response(text).model_copy(update={"name": str(number)})]
+        if number == summary_at:
+            messages[:0] = [
+                RemoveMessage(REMOVE_ALL_MESSAGES),
+                ("user", "Summary"),
+                *state["messages"][-6:],
+            ]
+        return {"messages": messages}
+
+    graph = StateGraph(state_of(channel)).add_node("model", model).add_edge(START, "model")
+    return graph.add_conditional_edges(
+        "model", lambda state: END if state["messages"][-1].name == str(calls) else "model"
+    )
+
+
+def delegating(count, calls=1):
+    """A graph that runs some subagents in parallel, and keeps none of their messages."""
+    subagent = loop(calls).compile()
+
+    def work(state):
+        subagent.invoke({"messages": ["Help."]})
+
+    graph = StateGraph(MessagesState).add_node("work", work)
+    return graph.add_conditional_edges(START, lambda _: [Send("work", {})] * count)
+
+
+def selected_number(page):
+    return int(re.search(r'name="n"[^>]* value="(\d+)"', page)[1])
+
+
+def selected_id(page):
+    return html.unescape(re.search(r'class="event"[^>]* data-step="([^"]*)"', page)[1])
+
+
+@pytest.mark.parametrize("channel", CHANNELS)
+def test_what_a_summary_writes_again_counts_once(statehouse, saver, channel):
+    graph = loop(8, channel, summary_at=3).compile(saver)
+    for question in ("First", "Second"):
+        graph.invoke({"messages": [question]}, THREAD)
+    runs = check_outline(statehouse, "t").runs
+    assert [(run.input, run.totals.tokens) for run in runs] == [("First", 8000), ("Second", 8000)]
+    (last,) = outline_of(statehouse, limit=2).runs
+    assert last.totals == runs[-1].totals
+
+
+def test_runs_counts_a_long_subagent_and_a_run_before_a_short_one(saver, page):
+    delegating(1, calls=45).compile(saver).invoke({"messages": ["Delegate."]}, THREAD)
+    loop(45).compile(saver).invoke({"messages": ["Work."]}, config("alone"))
+    loop(1).compile(saver).invoke({"messages": ["Thanks."]}, config("alone"))
+    text = text_of(page("/runs?"))
+    assert re.search(r"Delegate\. t 48 \d+ m?s 45,000", text)
+    assert re.search(r"Work\. alone 46 \d+ m?s 45,000", text)
+    assert "≥" not in text
+    assert "more runs" not in text
+
+
+def test_a_run_keeps_the_tokens_of_the_part_that_was_abandoned(statehouse, saver):
+    graph = loop(6).compile(saver)
+    graph.invoke({"messages": ["Work."]}, THREAD)
+    graph.invoke(None, list(graph.get_state_history(THREAD))[2].config)
+    runs = check_outline(statehouse, "t").runs
+    assert [(run.input, run.run.status, run.totals.tokens) for run in runs] == [
+        ("Work.", "completed", 6000),
+        ("Work.", "completed", 2000),
+    ]
+
+
+def test_a_run_with_one_commit_has_its_steps_and_tokens(statehouse, saver):
+    for question in ("First", "Second", "Third"):
+        loop(5).compile(saver).invoke({"messages": [question]}, THREAD, durability="exit")
+    totals = [run.totals for run in check_outline(statehouse, "t").runs]
+    assert [(item.steps, item.tokens, item.lacks_calls) for item in totals] == [
+        (6, 5000, False)
+    ] * 3
+    assert [run.input for run in outline_of(statehouse, limit=1).runs] == ["Third"]
+
+
+def test_an_entrypoint_has_its_tokens(statehouse, saver):
+    @entrypoint(checkpointer=saver)
+    def answer(question, previous=None):
+        return [*(previous or []), ("user", question), response()]
+
+    for question in ("First", "Second"):
+        answer.invoke(question, THREAD)
+    runs = check_outline(statehouse, "t").runs
+    assert [(run.input, run.totals.tokens) for run in runs] == [("First", 1000), ("Second", 1000)]
+
+
+@pytest.mark.slow
+def test_an_imported_subagent_is_counted_and_its_steps_open(statehouse, tmp_path, page):
+    with SqliteSaver.from_conn_string(str(tmp_path / "old.db")) as old:
+        delegating(1, calls=50).compile(old).invoke({"messages": ["Delegate."]}, THREAD)
+    assert run_import(tmp_path / "old.db")[0] == 0
+    outline = check_outline(statehouse, "t")
+    assert (outline.totals.tokens, outline.totals.lacks_calls) == (50_000, False)
+    for item in outline.steps[::13]:
+        shown = page(f"/agent?id=t&n={item.number}")
+        assert (selected_id(shown), selected_number(shown)) == (item.step.id, item.number)
+
+
+def test_pruning_leaves_lower_bounds_and_erasure_nothing(statehouse, saver):
+    memo = OutlineMemo()
+    loop(5).compile(saver).invoke({"messages": ["Secret"]}, THREAD)
+    assert not outline_of(statehouse, memo=memo).totals.lacks_calls
+    saver.prune(["t"])
+    totals = outline_of(statehouse, memo=memo).totals
+    assert (totals.lacks_steps, totals.lacks_calls) == (True, True)
+    assert "Secret" in repr(memo)
+    statehouse.erase("t", everything=True, reason="request")
+    assert "Secret" not in repr(outline_of(statehouse, memo=memo).page) + repr(memo)
+
+
+def test_following_a_run_reads_only_what_is_new(statehouse, saver):
+    graph, memo = loop(45, "delta", text="x" * 4000).compile(saver), OutlineMemo()
+    for count, _ in enumerate(graph.stream({"messages": ["Work."]}, THREAD, durability="sync")):
+        if count % 4 == 0:
+            outline_of(statehouse, memo=memo, bytes_max=60_000)
+    assert outline_of(statehouse, memo=memo, bytes_max=60_000).totals.tokens == 45_000
+    with pytest.raises(OutlineTooLargeError):
+        outline_of(statehouse, bytes_max=60_000)
+
+
+@pytest.mark.slow
+def test_a_page_does_not_wait_for_a_very_large_run(saver, page):
+    loop(30, text="x" * 400_000).compile(saver).invoke({"messages": ["Work."]}, THREAD)
+    loop(2).compile(saver).invoke({"messages": ["Small."]}, config("small"))
+    runs = page("/runs?")
+    assert re.findall(r"\d+,000", text_of(runs)) == ["2,000"]
+    assert "Draw the whole thread" in page("/agent?id=t")
+    assert "30,000" in page(link_in(runs, "Count this run"))
+    assert 'class="picture"' in page("/agent?id=t")
+
+
+def test_subagents_share_a_lane_unless_they_are_parallel(statehouse, saver):
+    for _ in range(3):
+        delegating(1).compile(saver).invoke({"messages": ["One."]}, THREAD)
+    assert len(Picture(outline_of(statehouse)).lanes) == 2
+    delegating(15).compile(saver).invoke({"messages": ["Many."]}, THREAD)
+    picture = Picture(check_outline(statehouse, "t"))
+    assert len(picture.lanes) == LANES_MAX
+    assert sum(bar.kind == "call" for bar in picture.bars()) == 18
+
+
+def test_a_short_chat_has_no_picture(saver, page):
+    for _ in range(4):
+        loop(2).compile(saver).invoke({"messages": ["Hello."]}, THREAD)
+    assert not re.search("picture|data-number|step-number|Draw the", page("/agent?id=t"))
+
+
+def test_only_a_run_with_more_to_do_is_unfinished(saver, page, capsys):
+    for thread in ("finished", "updated"):
+        loop(2).compile(saver).invoke({"messages": ["Work."]}, config(thread))
+    loop(9).compile(saver).update_state(config("updated"), {"messages": ["Note"]}, as_node=START)
+    with suppress(RecursionError):
+        loop(9).compile(saver).invoke({"messages": ["Loop."]}, THREAD | {"recursion_limit": 3})
+    assert statehousectl(["-o", "json", "threads"]) == 0
+    statuses = {item["thread_id"]: item["status"] for item in json.loads(capsys.readouterr().out)}
+    assert statuses == {"t": "unfinished", "finished": None, "updated": None}
+    assert statehousectl(["threads"]) == 0
+    assert re.search(r"unfinished \(\d+ \w+ ago\)", capsys.readouterr().out)
+    assert text_of(page("/threads?")).count("Unfinished") == 1
+    assert "Loop." not in page("/inbox?")
+    assert re.search(r"Unfinished last step \d+ \w+ ago Loop\.", text_of(page("/agent?id=t")))
+
+
+@pytest.mark.slow
+def test_a_deep_agent_fails_in_a_subagent_and_then_waits(statehouse, saver, page):
+    errors = [RuntimeError("overloaded")]
+
+    def fail_once(task, number):
+        if (task, number) == ("Migrate refunds", 2) and errors:
+            raise errors.pop()
+
+    agent, task, used = long_run.build(saver, 1, fail_once)
+    with pytest.raises(RuntimeError):
+        agent.invoke(task, THREAD)
+    shown = page("/agent?id=t")
+    step = check_outline(statehouse, "t").find(selected_id(shown)).step
+    assert (step.name, step.status, bool(step.path)) == ("model", "failed", True)
+    assert f"Failed {long_run.TASK}" in text_of(shown)
+    assert f"{sum(used):,} tokens" in text_of(shown)
+
+    result = agent.invoke(None, THREAD)
+    assert f"Waiting {long_run.TASK}" in text_of(page("/agent?id=t&n=3"))
+    agent.invoke(long_run.approval(result), THREAD)
+    outline = check_outline(statehouse, "t")
+    assert [run.input for run in outline.runs] == [long_run.TASK] * 3
+    assert (outline.totals.tokens, outline.totals.lacks_calls) == (sum(used), False)
+    kinds = [mark.kind for mark in Picture(outline).marks()]
+    assert [kinds.count(kind) for kind in ("file", "approval", "error")] == [18, 1, 7]
+    shown = page("/agent?id=t&n=1")
+    for failure in outline.failures:
+        shown = page(link_in(shown, "Next failure"))
+        assert (selected_id(shown), selected_number(shown)) == (failure.step.id, failure.number)
+
+
+def test_subagents_that_were_not_stored_make_a_lower_bound(statehouse, saver):
+    agent, task, used = long_run.build(saver, 0)
+    agent.invoke(task, THREAD, durability="exit")
+    totals = check_outline(statehouse, "t").totals
+    assert 0 < totals.tokens < sum(used)
+    assert totals.lacks_calls
