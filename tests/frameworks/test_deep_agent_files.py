@@ -21,6 +21,7 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Overwrite
+from pydantic import Field
 from statehouse._bridge import run_in_worker
 from statehouse.cli.main import run
 from statehouse.console.content import digest_of
@@ -37,8 +38,9 @@ from statehouse.testing import Server
 from statehouse import Statehouse, conversations, provenance
 from tests.frameworks import importing_support
 from tests.frameworks.expiry_support import retention_runner
-from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
 
 CONFIG = {"configurable": {"thread_id": "t"}}
 CLAIM = "The bridge opened in 1931."
@@ -49,7 +51,7 @@ PICTURE_URL = f"data:image/png;base64,{base64.b64encode(PICTURE).decode()}"
 class Model(BaseChatModel):
     """Follows the plan that is its task: a list with the tool calls of each response."""
 
-    contexts: list = []  # noqa: RUF012 (Pydantic copies it)
+    contexts: list = Field(default_factory=list, repr=False, exclude=True)
     has_tools: bool = False
 
     @property
@@ -419,3 +421,11 @@ def test_a_trace_names_the_call(client, agent, ctl, lines, durability, is_delega
     assert source.call == origin.call
     assert trace.to_dict()["origins"][0]["call"]["arguments"] == calls[1][1]
     assert '  call: fetch({"url": "a/bridge"' in ctl("trace", "t", "--text", "opened in 1931")
+
+
+def test_the_consoles_trace_names_the_call(client, agent, browser):
+    agent.invoke(task([("fetch", {"url": "a/bridge", "lines": 2})]), CONFIG)
+    started = submit(browser, f"/trace?id=t&ns={client.namespace}", text="opened in 1931")
+    address = started.headers["location"]
+    trace = eventually(lambda: "<progress" not in (page := get(browser, address)) and page)
+    assert text_of(trace).count('fetch { url: "a/bridge"') == 2  # The origin, the likely source.
