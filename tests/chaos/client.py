@@ -89,6 +89,14 @@ class Client:
             ],
         )
 
+    def write_with_attributes(self) -> None:
+        """Write a key, and name it in its agent's attributes for `find_and_get`."""
+        agent, key = self._random_key()
+        tx = self._statehouse.begin_transaction()
+        write = self._put(tx, agent, key)
+        tx.set_attributes(agent, {"written": key})
+        self._commit(tx, [write])
+
     def delete(self) -> None:
         tx = self._statehouse.begin_transaction()
         self._commit(tx, [self._remove(tx, *self._random_key())])
@@ -176,6 +184,22 @@ class Client:
                 )
             )
 
+    def find_and_get(self) -> None:
+        """List the agents, and read the key that the newest attributes name.
+
+        The listing is recorded as a read of no keys at the commit that it has shown, so no later
+        read of any client may be older. It counts as stale because it shows only some commits.
+        """
+        called_at_ns = now_ns()
+        found = self._attempt(self._statehouse.find_agents)
+        if not found:
+            return
+        newest = max(found, key=lambda agent: agent.commit_ts)
+        times = self._times(called_at_ns, history.OK)
+        self._record(history.Get(keys=(), stale=True, served_at=newest.commit_ts, **times))
+        agent, (key,) = newest.agent_id, newest.attributes["written"]
+        self._get([_flat_key(agent, key)], lambda: [self._statehouse.get_state(agent, key)])
+
     def replay(self) -> None:
         """Replay the most recent events that this client has seen, and newer ones."""
         after = max(self._seen_ts - self._rng.randint(1, REPLAY_EVENTS_MAX), 0)
@@ -213,7 +237,7 @@ class Client:
             fields["conflict"] = True
             outcome = history.FAILED
         if tx.commit_ts is not None:
-            fields |= {"commit_ts": tx.commit_ts, "versions": tuple(tx.versions)}
+            fields |= {"commit_ts": tx.commit_ts, "versions": tuple(tx.versions[: len(writes)])}
             self._seen_ts = max(self._seen_ts, tx.commit_ts)
         self._record(history.Commit(**fields, **self._times(called_at_ns, outcome)))
 
@@ -320,6 +344,8 @@ def event_of(event: ReplayEvent) -> history.Event:
 
 def _written(operations: Iterable[Any]) -> Iterable[history.Written]:
     for operation in operations:
+        if operation.system_change is not None:
+            continue  # The checkers know only keys, not attributes.
         value = None if operation.deleted else text_of(operation.value)
         yield history.Written(
             _flat_key(operation.agent_id, operation.key), operation.version, value

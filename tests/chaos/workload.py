@@ -23,7 +23,8 @@ RECONNECT_PROBABILITY = 0.002
 Mix = tuple[tuple[str, int], ...]
 
 WRITER: Mix = (
-    ("write", 30),
+    ("write", 15),
+    ("write_with_attributes", 15),
     ("write_several", 10),
     ("delete", 5),
     ("read_and_write", 10),
@@ -33,11 +34,12 @@ WRITER: Mix = (
     ("get_at", 4),
     ("get_stale", 4),
     ("scan", 3),
+    ("find_and_get", 3),
     ("replay", 1),
 )
 """The operations of most clients, with their weights."""
 
-READER: Mix = (("get", 10), ("get_many", 3), ("scan", 1))
+READER: Mix = (("get", 10), ("get_many", 3), ("scan", 1), ("find_and_get", 4))
 """The mix of each process's last client.
 
 It never blocks on a commit, so it keeps reading from a deposed leader.

@@ -6,8 +6,8 @@ from itertools import islice
 from typing import Final, Protocol
 
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
-from statehouse_server.core.codec import Head, Latest, decode_latest
-from statehouse_server.core.keys import Table, u64
+from statehouse_server.core.codec import Head, Latest, decode_latest, decode_record_header
+from statehouse_server.core.keys import SUFFIX_BYTES, Table, decode_record_suffix, record_key, u64
 
 _RESULT_EXPIRIES: Final = Table.RESULT_EXPIRIES
 
@@ -190,6 +190,29 @@ class EngineView:
         """Updates the caches with what a batch has written."""
         self._head = head
         self._last_versions.update(latest)
+
+
+class DryRunView:
+    """Lets a reader run the engine's checks at `head`, while later commits are being applied."""
+
+    def __init__(self, rows: Rows, head: Head) -> None:
+        self._head = head
+        self.get, self.first, self.last = rows.get, rows.first, rows.last
+
+    def head(self) -> Head:
+        return self._head
+
+    def latest(self, key: bytes) -> Latest | None:
+        """The last version of a key up to the head. The engine takes a later one for corruption."""
+        row = self.get(Table.LATEST, key)
+        latest = None if row is None else decode_latest(row)
+        if latest is None or latest[1] <= self._head.commit_ts:
+            return latest
+        record = self.first(Table.RECORDS, record_key(key, self._head.commit_ts))
+        if record is None or record[0][:-SUFFIX_BYTES] != key:
+            return None
+        commit_ts, version = decode_record_suffix(record[0])
+        return version, commit_ts, *decode_record_header(record[1])
 
 
 NEAR_COMMITS: Final = 16

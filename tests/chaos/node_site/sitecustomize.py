@@ -2,7 +2,8 @@
 
 Python imports this module at startup when its directory is on the path. The file named by
 CHAOS_CLOCK holds the clock offset in nanoseconds; the monotonic clock is unaffected. CHAOS_MUTANT
-names a safety check to disable, which shows that the run detects its absence.
+names a safety check to disable, which shows that the run detects its absence. The node also pauses
+after some RocksDB writes, so that reads arrive between the steps of an apply.
 
 libfaketime would be more thorough, but it makes gRPC's waits spin: throughput fell from 600 to 8
 commits per second.
@@ -10,9 +11,11 @@ commits per second.
 
 import mmap
 import os
+import random
 import struct
 import sys
 import time
+from typing import Any
 
 _PATH = os.environ.get("CHAOS_CLOCK")
 
@@ -30,6 +33,18 @@ if _PATH:
 
     time.time_ns = _skewed_ns
     time.time = _skewed_s
+
+    from statehouse_server.storage.database import Database
+
+    _PAUSE_PROBABILITY, _PAUSE_S = 0.02, 0.03
+    _write = Database.write
+
+    def _write_and_pause(*arguments: Any) -> None:
+        _write(*arguments)
+        if random.random() < _PAUSE_PROBABILITY:
+            time.sleep(_PAUSE_S)
+
+    Database.write = _write_and_pause  # type: ignore[method-assign,assignment]
 
 _MUTANT = os.environ.get("CHAOS_MUTANT")
 

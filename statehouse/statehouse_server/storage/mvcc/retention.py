@@ -1,4 +1,4 @@
-"""Lists retention rules and dry-runs a new one."""
+"""Dry-runs a new retention rule."""
 
 from collections.abc import Iterator
 
@@ -9,16 +9,16 @@ from statehouse_server.core.apply.retention.trimming import Trimmed, Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.codec import Head
 from statehouse_server.core.system_records import Rule
-from statehouse_server.storage.table_rows import EngineView, Rows
+from statehouse_server.storage.table_rows import DryRunView, Rows
 
 
 class Retention:
     """The current rules, and what they would trim."""
 
     def __init__(self, rows: Rows, head: Head) -> None:
-        self._rows = EngineView(rows, head)
+        self._rows = DryRunView(rows, head)
 
-    def rules(self, namespace: str) -> list[Rule]:
+    def _rules(self, namespace: str) -> list[Rule]:
         """Returns the rules of a namespace, in the order of their names."""
         return RetentionPolicy(self._rows, Commits(self._rows), 0).rules(namespace)
 
@@ -31,7 +31,7 @@ class Retention:
         scope = rule.agent_prefix, rule.key_prefix
         others = [
             other
-            for other in self.rules(namespace)
+            for other in self._rules(namespace)
             if (other.agent_prefix, other.key_prefix) != scope
         ]
         rules = {namespace: others if rule.deleted else [*others, rule]}

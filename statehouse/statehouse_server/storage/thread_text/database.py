@@ -90,6 +90,7 @@ class TextDatabase:
         self._database: Database | None = None
         self._is_closed = False
         self._claims: dict[bytes, Claim] = {}
+        self._hidden: frozenset[bytes] = frozenset()
         self._may_have_dropped = True
         """Saves an idle node from stepping over the deleted rows of `dropped_agents`."""
         self._progress = _Progress(_FORMAT)
@@ -127,6 +128,10 @@ class TextDatabase:
 
     def page(self, agent: bytes, number: int | None = None) -> Page | None:
         """Returns an earlier page of an agent, or by default its newest."""
+        with self._lock:
+            return None if agent in self._hidden else self._stored_page(agent, number)
+
+    def _stored_page(self, agent: bytes, number: int | None = None) -> Page | None:
         key = agent if number is None else agent + u64(number)
         with self._lock:
             try:
@@ -160,7 +165,9 @@ class TextDatabase:
         rows = [(agent + u64(page.number), msgpack.encode(page)) for page in earlier]
         rows.append((agent, msgpack.encode(newest)))
         with self._lock:
-            if self._claims.get(agent) is claim and not self._add(rows, head):
+            if self._claims.get(agent) is not claim:
+                return
+            if agent in self._hidden or not self._add(rows, head):
                 self._claims.pop(agent, None)
 
     # -- Following the history
@@ -204,12 +211,26 @@ class TextDatabase:
         for agent in agents:
             with self._lock, self._discarding_on_failure():
                 was_claimed = self._claims.pop(agent, None) is not None
-                newest = self.page(agent)
+                newest = self._stored_page(agent)
                 if newest is not None or was_claimed:
                     numbers = range(newest.number if newest else 0)
                     keys = [agent, *(agent + u64(number) for number in numbers)]
                     self._write([(_DROPPED + agent, b"")], keys)
                     self._may_have_dropped = True
+
+    @contextmanager
+    def hiding(self, agents: Iterable[bytes]) -> Iterator[None]:
+        """Neither returns nor saves these agents' pages, so that searches read their history.
+
+        A trim step writes to the history first and calls `drop_trimmed` afterwards. In between, a
+        search must not find a text that another read has already found to be trimmed.
+        """
+        with self._lock:
+            self._hidden = frozenset(agents)
+        try:
+            yield
+        finally:
+            self._hidden = frozenset()
 
     def drop_trimmed(self, agents: Iterable[bytes], sweep: watermarks.Sweep) -> None:
         """Like `drop`, after a trim step."""
