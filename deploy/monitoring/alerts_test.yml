@@ -53,6 +53,20 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n2}
             exp_annotations: {summary: "n2 has stopped making progress: check its disk.", runbook: "docs/runbook.md#statehousenodestalled"}
+  - name: a node is down for ten minutes, and later loses its link to one peer
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_peer_connected{job="a",instance="n1",peer="n3"}', values: '1 0x9 1x29'}
+      - {series: 'statehouse_peer_connected{job="a",instance="n2",peer="n3"}', values: '1 0x10 1x7 0x20'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: StatehouseLinkDown, exp_alerts: []}
+      - {eval_time: 11m30s, alertname: StatehouseLinkDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: StatehouseMemberDown, exp_alerts: []}
+      - eval_time: 30m
+        alertname: StatehouseLinkDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: n2, peer: n3}
+            exp_annotations: {summary: "n2 cannot reach n3, although another node can: check the network between them.", runbook: "docs/runbook.md#statehouselinkdown"}
   - name: clusters of one and of two nodes are as safe as they can be
     interval: 15s
     input_series:

@@ -5,7 +5,7 @@ of deploy/monitoring/alerts.yml that is about the nodes' current state, with the
 What a node did not report is listed as unknown, and a cluster with an unknown is not healthy.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from typing import Final, Literal
@@ -24,6 +24,7 @@ _DOWN: Final = "docs/runbook.md#statehousedown"
 _NO_LEADER: Final = "docs/runbook.md#statehousenoleader"
 _QUORUM_AT_RISK: Final = "docs/runbook.md#statehousequorumatrisk"
 _MEMBER_DOWN: Final = "docs/runbook.md#statehousememberdown"
+_LINK_DOWN: Final = "docs/runbook.md#statehouselinkdown"
 _LAG: Final = "docs/runbook.md#statehousereplicationlag"
 _STALLED: Final = "docs/runbook.md#statehousenodestalled"
 _DISK_FULL: Final = "docs/runbook.md#statehousediskfull"
@@ -85,6 +86,11 @@ class Survey:
         return [node for node in self.responding if not node.problem]
 
     @property
+    def serving(self) -> list[NodeStatus]:
+        """The nodes that take part in a cluster. A removed one still lists its former peers."""
+        return [node for node in self.responding if node.lifecycle == "serving"]
+
+    @property
     def leader_names(self) -> list[str]:
         """The names that the ready nodes give for the leader."""
         return sorted({node.leader_name for node in self.ready if node.leader_name})
@@ -107,6 +113,7 @@ def find_problems(survey: Survey, *, now_s: float) -> list[Problem]:
             problems += _certificate_problems(name, node, now_s)
     for member in survey.first.members:
         problems += _connection_problems(member, survey)
+    problems += _link_problems(survey)
     problems += _disagreements(survey)
     problems += _leadership_problems(survey)
     for leader in survey.leaders:
@@ -210,7 +217,9 @@ def _service_problems(name: str, node: NodeStatus, survey: Survey) -> Iterator[P
             _NO_DATA,
         )
     elif node.lifecycle == "removed":
-        yield not_serving("was removed from its cluster: connect to a member instead", _MEMBER_DOWN)
+        members = [f"{other.name} at {other.address}" for other in survey.serving]
+        reason = f"was removed from its cluster: connect to {' or '.join(members) or 'a member'}"
+        yield not_serving(f"{reason} instead", _MEMBER_DOWN)
     elif node.lifecycle != "serving":
         yield not_serving(f"is {node.lifecycle} and not serving", _MEMBER_DOWN)
     elif node.cluster_id != survey.first.cluster_id:
@@ -261,10 +270,37 @@ def _connection_problems(member: Member, survey: Survey) -> Iterator[Problem]:
 
 def _is_isolated(member: Member, survey: Survey) -> bool:
     connections: list[bool] = []
-    for node in survey.responding:
+    for node in survey.serving:
         if node.name != member.name:
             connections += [peer.connected for peer in node.members if peer.name == member.name]
     return bool(connections) and not any(connections)
+
+
+def broken_links(nodes: Iterable[NodeStatus | None]) -> list[tuple[str, str]]:
+    """Return the names of each two live members of which one is not connected to the other."""
+    live = [node for node in nodes if node and node.lifecycle == "serving" and not node.stalled_s]
+    return [
+        (node.name, other.name)
+        for node, other in combinations(live, 2)
+        if _lacks_link(node, other) or _lacks_link(other, node)
+    ]
+
+
+def _lacks_link(node: NodeStatus, other: NodeStatus) -> bool:
+    return any(peer.node_uuid == other.node_uuid and not peer.connected for peer in node.members)
+
+
+def _link_problems(survey: Survey) -> Iterator[Problem]:
+    # An isolated member has a problem that says more.
+    isolated = {member.name for member in survey.first.members if _is_isolated(member, survey)}
+    for name, other in broken_links(survey.responding):
+        if isolated.isdisjoint((name, other)):
+            summary = f"{name} and {other} are not connected"
+            message = (
+                f"{summary}, although both are running: check their logs, their peer addresses and "
+                "the network between them"
+            )
+            yield Problem("error", "", summary, message, _LINK_DOWN)
 
 
 # -- What only the leader knows
@@ -328,8 +364,7 @@ def _disagreements(survey: Survey) -> Iterator[Problem]:
     """Yield other clusters, and the nodes at the same position that differ in their state."""
     for node in survey.foreign:
         yield _cluster_mismatch(survey.first, node)
-    serving = [node for node in survey.responding if node.lifecycle == "serving"]
-    for node, other in combinations(serving, 2):
+    for node, other in combinations(survey.serving, 2):
         if node.cluster_id != other.cluster_id:
             continue
         pair = f"{node.name} and {other.name}"

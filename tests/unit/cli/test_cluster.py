@@ -10,7 +10,7 @@ from statehouse.errors import MembershipError, UnavailableError
 from statehouse.models.cluster import AddProgress
 from statehouse.testing import Server
 
-from tests.helpers.statuses import MEMBERS, member, survey
+from tests.helpers.statuses import MEMBERS, member, node_status, survey
 
 RUNBOOK = "docs/runbook.md"
 
@@ -146,6 +146,50 @@ def test_health_calls_only_a_writable_cluster_healthy(
     result = ctl("health")
     assert (result.code, text in result.out, "healthy" in result.out) == (code, True, False)
     assert json.loads(ctl("-o", "json", "health").out)["status"] == word
+
+
+@pytest.fixture
+def cut_links(client, monkeypatch):
+    """Make the commands see a cluster in which, for each (a, b), a is not connected to b."""
+
+    def cut_links(*links, size=3, for_calls=None):
+        numbers, calls = range(1, size + 1), []
+
+        def status(_, address="host:1"):
+            calls.append(address)
+            own = int(address.removeprefix("host:")) if address.startswith("host:") else 1
+            down = links if for_calls is None or len(calls) <= for_calls else ()
+            peers = tuple(member(other, connected=(own, other) not in down) for other in numbers)
+            return node_status(member(own), members=peers)
+
+        monkeypatch.setattr(type(client.cluster), "status", status)
+        monkeypatch.setattr(type(client.cluster), "commit_no_op", lambda _: 9)
+        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_POLL_S", 0)
+        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_S", 60 if for_calls else 0)
+
+    return cut_links
+
+
+@pytest.mark.parametrize("link", [(2, 3), (3, 2)])
+def test_a_link_between_followers_that_stays_down_is_named(ctl, cut_links, link):
+    cut_links(link)
+    for result in (ctl("cluster", "status"), ctl("cluster", "can-stop", "n1")):
+        assert (result.code, result.err.count("n2 and n3 are not connected")) == (1, 1)
+    assert ctl("cluster", "can-stop", "n2").code == 0
+
+
+@pytest.mark.parametrize("command", [["status"], ["can-stop", "n1"]])
+def test_a_restarted_member_gets_the_time_to_connect(ctl, cut_links, command):
+    cut_links((2, 3), for_calls=12)
+    result = ctl("cluster", *command)
+    assert (result.code, result.err) == (0, "")
+
+
+def test_can_stop_needs_a_quorum_whose_members_are_all_connected(ctl, cut_links):
+    cut_links((2, 3), size=5)
+    assert "n2, n4, n5 keep the quorum" in ctl("cluster", "can-stop", "n1").out
+    cut_links((2, 3), (4, 5), size=5)
+    assert "only 2 would remain" in ctl("cluster", "can-stop", "n1").err
 
 
 def test_members(ctl, client):

@@ -48,6 +48,11 @@ SHOWN_BY_STATUS = {
         problems_of(all_nodes={"members": WITHOUT_N3}),
         problems_of(n2={"members": WITHOUT_N3}),
     ),
+    "StatehouseLinkDown": (
+        "statehouse_peer_connected == 0 and on (job, peer) statehouse_peer_connected == 1",
+        problems_of(n2={"members": WITHOUT_N3}),
+        problems_of(all_nodes={"members": WITHOUT_N3}, n3=None),
+    ),
     "StatehouseReplicationLag": (
         "statehouse_peer_lagging == 1",
         problems_of(n1={"members": (*MEMBERS[:2], member(3, lagging=True))}),
@@ -151,3 +156,12 @@ def test_writes_are_unknown_if_the_leader_does_not_respond():
 def test_expired_certificate_is_an_error():
     assert is_healthy(problems_of(n2=expiring_in(days=1)))
     assert not is_healthy(problems_of(n2=expiring_in(days=-1)))
+
+
+def test_removed_nodes_lead_to_the_sole_member_and_do_not_make_it_isolated():
+    removed = {"lifecycle": "removed", "leader_name": "", "members": (member(1, connected=False),)}
+    problems = problems_of(n1={"members": MEMBERS[:1]}, n2=removed, n3=removed)
+    assert [problem.message for problem in problems] == [
+        f"{name} was removed from its cluster: connect to n1 at host:1 instead"
+        for name in ("n2", "n3")
+    ]
