@@ -105,8 +105,18 @@ class Consensus:
         self._thread.start()
 
     def status(self) -> Status:
-        """Return the latest published status."""
-        return self._status
+        """Return the latest published status.
+
+        A stalled Raft thread publishes nothing, and cannot learn of a new leader. So a stalled
+        leader is not `ready` if the other voters can elect one without it.
+        """
+        status = self._status
+        if status.ready and self.stalled_s():
+            voters = sum(member.voter for member in status.members)
+            are_others_a_quorum = voters - 1 > voters // 2
+            if are_others_a_quorum:
+                return replace(status, ready=False)
+        return status
 
     def clocks_ahead_s(self) -> dict[str, float]:
         """Return how far each follower's wall clock is ahead of this leader's, in seconds."""

@@ -111,7 +111,7 @@ address to respond. gRPC keeps connecting in the background, so a later probe fi
 
 STREAM_S_MAX: Final = 20.0
 """A stream is reopened after this long, on another node if this one has sent nothing. For a watch,
-the time restarts with each message.
+the time restarts with each message, and is shorter if the node says how often it sends one.
 
 gRPC's keepalive detects a node that is gone, but not one that has stopped responding.
 """
@@ -124,6 +124,13 @@ _TIMER_SLACK_S: Final = 0.02
 
 READER_IDLE_TIMEOUT_S: Final = 5.0
 """How long a stream waits for a node that was chosen to share the load, before it tries another."""
+
+LEADER_IDLE_TIMEOUT_S: Final = 5.0
+"""How long a stream waits for a silent leader, before it asks the other nodes who leads.
+
+A node sends a keepalive every half second while it works on a stream. The silence may also be due
+to a slow network, so each call gives up on the leader only once.
+"""
 
 
 class Session:
@@ -329,9 +336,10 @@ class Session:
         stale = is_stale(request)
         request_hash = hash((name, request.SerializeToString()))
         may_be_short = name in FIELDS and request_hash not in self._long_read_hashes
+        has_timed_out = False
 
         async def attempt(address: str, spec: CallSpec, request: Any, *limits: float) -> list[Any]:
-            nonlocal may_be_short
+            nonlocal may_be_short, has_timed_out
             if may_be_short and self._transport.has_exchange:
                 response = await self._transport.call(address, spec, request, *limits)
                 if response is not None:
@@ -344,12 +352,18 @@ class Session:
             idle_timeouts = None
             if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
                 idle_timeouts = IdleTimeouts(_reader_timeout_s(retry), _reader_timeout_s(retry))
+            elif not has_timed_out:
+                idle_timeouts = self._leader_idle_timeouts(timeout_s)
             if name in _INDEXING_METHODS:
                 idle_timeouts = idle_timeouts or IdleTimeouts(timeout_s, self.timeout_s)
                 timeout_s = max(timeout_s, _INDEXING_S_MAX)
             stream = self.stream(name, address, request, timeout_s, idle_timeouts)
-            async with aclosing(stream):
-                return [counted(message) async for message in stream]
+            try:
+                async with aclosing(stream):
+                    return [counted(message) async for message in stream]
+            except FailedAttempt as failure:
+                has_timed_out |= failure.timed_out and failure.broken
+                raise
 
         messages: list[Any] = await self.unary(
             name, request, stale=stale, retry=retry, attempt=attempt
@@ -423,16 +437,20 @@ class Session:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
         retry, reads_left = self.retry_state(name), downloads.READS_MAX
         stalls = Stalls(position, self.timeout_s, time.monotonic())
+        has_timed_out = False
         while time.monotonic() < until_s and (request := position.next_request()) is not None:
             # The slot is held until the first message only, because the caller sets the pace.
             limit = await self._acquire_slot(name, retry)
             responded = False
             try:
-                reader = self._next_reader(stale=stale) if _is_load_balanced(request) else ""
-                address = reader or await self.choose_node(retry, leader=not stale)
-                request = request if reader else _for_leader(request)
+                address, is_reader, request = await self._route_stream(request, retry, stale=stale)
                 timeouts = self._stream_timeouts(
-                    retry, stalls, until_s, is_reader=bool(reader), follow=follow
+                    retry,
+                    stalls,
+                    until_s,
+                    is_reader=is_reader,
+                    follow=follow,
+                    has_timed_out=has_timed_out,
                 )
                 started_s = time.monotonic()
                 async with aclosing(attempt(name, address, request, *timeouts)) as responses:
@@ -443,7 +461,7 @@ class Session:
                                 limit.release()
                                 limit = None
                             responded = True
-                            self.note_success(address, as_leader=not (stale or reader))
+                            self.note_success(address, as_leader=not (stale or is_reader))
                         await self._check_members(address, response)
                         async with aclosing(self._items(name, request, response, position)) as new:
                             async for items in new:
@@ -459,17 +477,18 @@ class Session:
             except FailedAttempt as failure:
                 if time.monotonic() >= until_s:
                     return  # The caller's limit ended the attempt, so the node is not to blame.
+                has_timed_out |= failure.timed_out and failure.broken
                 if responded:
                     # A watch makes no progress while nothing is committed.
                     if failure.retry and not follow:
                         stalls.record_attempt(failure.error, time.monotonic())
                     # The stream worked until now, so the client's timeout restarts.
                     retry = self.retry_state(name)
-                    if failure.timed_out:
+                    if failure.timed_out and not failure.broken:
                         continue
                 else:
                     self._note_overload(name, started_s, failure)
-                self.note_failure(address, failure, is_reader=bool(reader))
+                self.note_failure(address, failure, is_reader=is_reader)
                 if limit is not None and _is_resource_quota_error(failure):
                     limit.release()
                     limit = None
@@ -483,6 +502,14 @@ class Session:
         # The node is stopping, and may restart as part of another cluster.
         self._transport.require_recheck(address)
         return status_codes.stream_ended(address)
+
+    async def _route_stream(
+        self, request: Any, retry: RetryState, *, stale: bool
+    ) -> tuple[str, bool, Any]:
+        """Return the node for a stream, whether `_next_reader` chose it, and its request."""
+        if _is_load_balanced(request) and (reader := self._next_reader(stale=stale)):
+            return reader, True, request
+        return await self.choose_node(retry, leader=not stale), False, _for_leader(request)
 
     async def _check_members(self, address: str, response: Any) -> None:
         """Refresh the member list, unless a stream's message shows that it is current."""
@@ -520,7 +547,14 @@ class Session:
             self._limits[name].record_overload(started_s, time.monotonic())
 
     def _stream_timeouts(
-        self, retry: RetryState, stalls: Stalls, until_s: float, *, is_reader: bool, follow: bool
+        self,
+        retry: RetryState,
+        stalls: Stalls,
+        until_s: float,
+        *,
+        is_reader: bool,
+        follow: bool,
+        has_timed_out: bool,
     ) -> tuple[float, IdleTimeouts | None]:
         """Return the timeout and the idle timeouts for one attempt of a resumable stream."""
         timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
@@ -533,7 +567,16 @@ class Session:
             # Only a node that keeps responding gets the extra time.
             usual_s = min(self.timeout_s, STREAM_S_MAX)
             return usual_s * stalls.time_factor, IdleTimeouts(first_s, STREAM_S_MAX)
-        return timeout_s, IdleTimeouts(first_s, first_s) if is_reader else None
+        if is_reader:
+            return timeout_s, IdleTimeouts(first_s, first_s)
+        return timeout_s, None if has_timed_out else self._leader_idle_timeouts(timeout_s)
+
+    def _leader_idle_timeouts(self, timeout_s: float) -> IdleTimeouts | None:
+        """Return None unless there is another node to try, and time to do so."""
+        nodes = self._endpoints.members or self._endpoints.configured
+        if len(nodes) <= 1 or timeout_s <= LEADER_IDLE_TIMEOUT_S:
+            return None
+        return IdleTimeouts(LEADER_IDLE_TIMEOUT_S, LEADER_IDLE_TIMEOUT_S, is_promised=True)
 
     def sleep(self, wait_s: float) -> Awaitable[None]:
         return self._transport.sleep(wait_s)

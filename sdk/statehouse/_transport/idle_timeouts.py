@@ -3,7 +3,12 @@
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
+
+_OVERDUE_FACTOR: Final = 1.6
+"""A message is overdue after this many of the intervals that its node has announced."""
+_CHECK_INTERVAL_S_MAX: Final = 8.0
+"""An announcement may shorten the timeout to this, after the next check has been scheduled."""
 
 
 class IdleTimeouts(NamedTuple):
@@ -11,6 +16,8 @@ class IdleTimeouts(NamedTuple):
 
     first_s: float
     later_s: float
+    is_promised: bool = False
+    """Whether a working node sends its messages well within these times."""
 
 
 class Timer(Protocol):
@@ -32,12 +39,24 @@ class IdleTimer:
         cancel_call: Callable[[], object],
     ) -> None:
         self.has_expired = False
+        self._limits = limits
         self._later_s = limits.later_s
         self._call_later = call_later
         self._cancel_call = cancel_call
         self._is_stopped = False
         self._deadline_s = time.monotonic() + limits.first_s
-        self._timer = call_later(min(limits), self._check)
+        delay_s = min(limits.first_s, limits.later_s, _CHECK_INTERVAL_S_MAX)
+        self._timer = call_later(delay_s, self._check)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it expired although a working node would have sent a message."""
+        is_announced = self._later_s < self._limits.later_s
+        return self.has_expired and (self._limits.is_promised or is_announced)
+
+    def expect_every(self, interval_s: float) -> None:
+        """Record that the node has announced a message at this interval."""
+        self._later_s = min(self._limits.later_s, _OVERDUE_FACTOR * interval_s)
 
     def pause(self) -> None:
         """Record that a message has arrived."""
@@ -57,4 +76,5 @@ class IdleTimer:
             self.has_expired = True
             self._cancel_call()
         elif not self._is_stopped:
-            self._timer = self._call_later(min(remaining_s, self._later_s), self._check)
+            delay_s = min(remaining_s, self._later_s, _CHECK_INTERVAL_S_MAX)
+            self._timer = self._call_later(delay_s, self._check)

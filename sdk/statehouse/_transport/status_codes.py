@@ -192,10 +192,10 @@ def other_cluster(
     return FailedAttempt(error, True, Certainty.NOT_APPLIED)
 
 
-def timed_out(address: str) -> FailedAttempt:
-    """The node did not respond in time."""
+def timed_out(address: str, *, broken: bool = False) -> FailedAttempt:
+    """The node did not respond in time. `broken` means that a working node would have."""
     error = errors.DeadlineExceededError(f"{address} did not respond in time")
-    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED, timed_out=True)
+    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED, timed_out=True, broken=broken)
 
 
 def stream_ended(address: str) -> FailedAttempt:

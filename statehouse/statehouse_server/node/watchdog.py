@@ -1,5 +1,6 @@
 """Notices when a node stops making progress, from outside the Raft thread that may be stuck."""
 
+from collections.abc import Callable
 from typing import Final
 
 from statehouse_cluster.consensus import Consensus
@@ -19,11 +20,12 @@ def health_problem(consensus: Consensus) -> str:
     return "it has not caught up with the leader" if consensus.status().is_lagging else ""
 
 
-async def log_stalls(consensus: Consensus) -> None:
-    """Log the start and the end of each stall, until cancelled."""
+async def run(consensus: Consensus, on_tick: Callable[[], None]) -> None:
+    """Log the start and the end of each stall, and call `on_tick` every second, until cancelled."""
     was_stalled = False
     while True:
         await next_tick(_INTERVAL_S)
+        on_tick()
         stalled_s = consensus.stalled_s()
         if stalled_s and not was_stalled:
             _log.warning("The Raft thread is blocked; check the disk", seconds=round(stalled_s))

@@ -1,4 +1,5 @@
 import asyncio
+from dataclasses import replace
 
 import pytest
 from statehouse_cluster.disk.identity import DirectoryInUseError
@@ -360,5 +361,46 @@ def test_read_at_a_time_waits_for_commits_that_may_get_that_timestamp(tmp_path):
             for view in await asyncio.gather(past, now):
                 view.close()
             await in_flight
+
+    run(scenario)
+
+
+def test_a_stalled_leader_ends_its_waiting_calls_and_expires_values_again_later(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            node, consensus = server.node, server.consensus
+            consensus.hold = True
+            calls = [
+                node.commit(submission()),
+                node.view(stale=False),
+                node.view(stale=False, through_us=2**62),
+            ]
+            errors = asyncio.gather(*map(error_from, calls))
+            while len(consensus.held) < 2:
+                await asyncio.sleep(0)
+            stalled = replace(consensus.status(), ready=False)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(consensus, "stalled_s", lambda: 6.0)
+                patch.setattr(consensus, "status", lambda: stalled)
+                commit, *reads = await asyncio.wait_for(errors, 20)
+            assert commit.reason is Reason.OUTCOME_UNKNOWN
+            assert [read.reason for read in reads] == [Reason.NO_LEADER] * 2
+            assert "probably by its disk" in reads[0].message
+            # If it still leads afterwards, a read at a point in time must wait for that commit.
+            assert node.in_flight.count == 1
+            consensus.release()
+            await node.in_flight.wait_for_earlier()
+            while node._expiry._task is None:
+                await asyncio.sleep(0.01)
+
+    run(scenario)
+
+
+def test_a_removed_node_names_the_members(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            server.consensus.set_status(role=Role.REMOVED, ready=False, leader=None)
+            error = await server.expect_error("state", "ListNamespaces")
+            assert error.text.endswith("last knew: n2 at 127.0.0.1:22")
 
     run(scenario)

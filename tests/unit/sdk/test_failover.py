@@ -500,3 +500,31 @@ class TestManyThreads:
                     thread.join()
         assert len(outcomes) == 12
         assert {kind for _, kind in outcomes} == {OutcomeUnknownError}
+
+
+class TestSilentLeader:
+    """Its connection stays up, as when it hangs inside RocksDB."""
+
+    @pytest.fixture(autouse=True)
+    def short_idle_timeout(self, monkeypatch):
+        monkeypatch.setattr(session, "LEADER_IDLE_TIMEOUT_S", 0.1)
+
+    def test_a_listing_moves_to_the_new_leader(self, client, fake):
+        put(client)
+        fake.nodes[0].script("ListAgents", Stall())
+        fake.elect(fake.nodes[1])
+        assert len(client.list_agents()) == 1
+
+    def test_a_listing_gives_up_only_once_so_that_a_slow_one_ends(self, client, fake, monkeypatch):
+        leader = fake.nodes[0]
+        list_agents = leader._ListAgents
+
+        def slowly(*arguments):
+            time.sleep(0.3)
+            return list_agents(*arguments)
+
+        monkeypatch.setattr("statehouse._session.endpoints.AVOID_AFTER_TIMEOUT_S", 0.0)
+        monkeypatch.setattr(leader, "_ListAgents", slowly)
+        put(client)
+        assert len(client.list_agents()) == 1
+        assert leader.count("ListAgents") <= 2

@@ -35,6 +35,8 @@ from statehouse_server.status import Phase
 
 _CATCH_UP_S: Final = 0.5
 """The timeout for catching up with the leader. Shorter than a client's timeout for one node."""
+_LEADER_SILENT_S_MAX: Final = 0.5
+"""A leader whose Raft thread has been blocked for longer may be replaced without noticing."""
 
 
 class AccessController:
@@ -213,7 +215,7 @@ class AccessController:
 
         Raises NOT_READY on timeout, because until then an unknown user may simply be new.
         """
-        if self.backend.is_leader():
+        if self.backend.is_leader() and self.backend.leader_silent_s() < _LEADER_SILENT_S_MAX:
             return
         clock = asyncio.get_running_loop().time
         arrived_at_s = clock()

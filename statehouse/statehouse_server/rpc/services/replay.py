@@ -15,7 +15,7 @@ from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.watch import WatchHub
-from statehouse_server.rpc.wire.events import progress_response, replay_response
+from statehouse_server.rpc.wire.events import replay_response
 
 _PROGRESS_INTERVAL_S = 0.25
 """The minimum interval between progress reports while the scan finds nothing."""
@@ -61,7 +61,7 @@ class Replays:
                     else:
                         start = first
             async for message in self._stream_range(scope, view, start, end, request.limit):
-                yield message
+                yield self._watchers.with_interval(message) if request.follow else message
         if not request.follow:
             return
         through = max(start - 1, end)
@@ -96,7 +96,7 @@ class Replays:
             start, end = point_resolution.commit_range(request, view)
             if not stale:
                 point_resolution.check_reached(start - 1, view)
-        yield replay_response([], start - 1)
+        yield self._watchers.with_interval(replay_response([], start - 1))
         # The first write may lie outside the prefix.
         updates = self._watchers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
         async with aclosing(updates):
@@ -104,7 +104,7 @@ class Replays:
                 with await self._reads.backend.view(stale=True) as view:
                     if view.has_agent(*names):
                         return
-                yield progress_response(start - 1, self._watchers.members_checksum)
+                yield self._watchers.progress_report(start - 1)
 
     async def _start_of_last(
         self, scope: EventScope, view: StateView, start: int, end: int, count: int

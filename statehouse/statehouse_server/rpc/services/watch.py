@@ -29,7 +29,12 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services.events import EventReader, EventScope
-from statehouse_server.rpc.wire.events import event_field, progress_response, replay_response
+from statehouse_server.rpc.wire.events import (
+    event_field,
+    progress_response,
+    replay_response,
+    with_progress_interval,
+)
 
 PROGRESS_INTERVAL_S = 5.0
 """The interval between progress reports to an idle watcher, unless there are many watchers."""
@@ -37,7 +42,7 @@ BUSY_PROGRESS_INTERVAL_S = 0.25
 """The interval for a watcher that asked for progress, while there are commits outside its scope."""
 
 _PROGRESS_INTERVAL_S_MAX: Final = 13.0
-"""The SDK reopens a watch after 20 s without a message."""
+"""The SDK reopens a watch after at most 20 s without a message."""
 _IDLE_REPORTS_PER_SECOND: Final = 200
 _BUSY_REPORTS_PER_SECOND: Final = 1000
 _BARRIER_INTERVAL_S: Final = 1.0
@@ -131,7 +136,7 @@ class WatchHub:
                     self._advance(feed)
                     watcher.through = max(watcher.through, feed.through)
                     watcher.taken_at_s = self._pacer.now_s()
-                    yield progress_response(watcher.through, self.members_checksum)
+                    yield self.progress_report(watcher.through)
                 else:
                     self._advance(feed)
                     message, watcher.through = feed.message_after(watcher.through)
@@ -141,6 +146,15 @@ class WatchHub:
                 self._watchers[watcher] = self._watchers.pop(watcher)
         finally:
             self._remove(watcher)
+
+    def progress_report(self, through: int) -> bytes:
+        """Encode the message for a watcher that has no new events up to `through`."""
+        return self.with_interval(progress_response(through, self.members_checksum))
+
+    def with_interval(self, response: bytes) -> bytes:
+        """Make an encoded ReplayResponse tell its watcher how often to expect a message."""
+        round_s = min(len(self._watchers) / _IDLE_REPORTS_PER_SECOND, _PROGRESS_INTERVAL_S_MAX)
+        return with_progress_interval(response, max(PROGRESS_INTERVAL_S, round_s))
 
     def _feed_of(self, scope: EventScope, through: int) -> _Feed:
         """Return the scope's feed. A new one starts after `through`."""

@@ -38,6 +38,11 @@ def progress_response(served_at: int, members_checksum: int) -> bytes:
     return b"".join((b"\x10", varint(served_at), b"\x18", varint(members_checksum)))
 
 
+def with_progress_interval(response: bytes, interval_s: float) -> bytes:
+    """Add `progress_interval_ms` to an encoded statehouse.v2.ReplayResponse."""
+    return b"".join((response, b"\x20", varint(round(interval_s * 1000))))
+
+
 def event_field(event: Event) -> bytes:
     """Encode an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values

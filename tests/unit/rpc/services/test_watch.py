@@ -309,3 +309,20 @@ def test_progress_report_identifies_the_members(tmp_path, monkeypatch):
                 stream.cancel()
 
     run(scenario)
+
+
+def test_a_watch_announces_a_longer_interval_if_there_are_many(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch, "_IDLE_REPORTS_PER_SECOND", 0.01)
+
+    async def scenario():
+        async with serving(tmp_path) as node:
+            first = node.stream("state", "Replay", namespace="ns", follow=True)
+            assert (await first.read()).progress_interval_ms == 5000
+            await node.commit(("a", "k", "1"))
+            await read_through(first, 1)
+            second = node.stream("state", "Replay", namespace="ns", agent_id="new", follow=True)
+            assert (await second.read()).progress_interval_ms == 13_000
+            first.cancel()
+            second.cancel()
+
+    run(scenario)
