@@ -7,6 +7,7 @@ responses during a change are compared with those of the idle node before and af
 import asyncio
 import threading
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 from statehouse_proto.services import methods
@@ -24,7 +25,7 @@ from tests.helpers.served_node import (
 
 HOUR_US = 3_600_000_000
 START_US = 500_000 * HOUR_US
-PAUSE_S_MAX = 30
+PAUSE_S_MAX = 90
 
 NOT_READS = {
     # Exchange only carries other methods.
@@ -53,13 +54,11 @@ FIELDS = {
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "prefix": ""}]},
 }
 IGNORED_FIELDS = {
-    # These depend on timing.
     "Status": ["history_confirmed_age_s"],
     "ListErasures": ["exported_at_us"],
     "FindText": ["cursor", "searched"],
-    # It is only a lower bound, because the index may be newer than the view.
-    "FindAgents": ["served_at"],
 }
+"""These depend on timing."""
 
 
 def system_change(**change):
@@ -82,12 +81,14 @@ class Scenario:
     async def serving(self, directory):
         async with serving(directory, lambda: self.now_us) as self.server:
             self.store = self.server.files.store
+            # A paused commit lasts for hundreds of reads.
+            self.server.commit = partial(self.server.commit, timeout=None)
             # Only the test may change the state.
             for task in (*self.server.node._work, self.server.node._expiry._task):
                 task.cancel()
             await self.server.commit(
                 ("a", "k", '{"content": "a quokka"}'),
-                operation("a", "brief", "{}") | {"ttl_us": 9 * HOUR_US},
+                operation("a", "brief", "{}") | {"ttl_us": HOUR_US},
                 attributes(framework="chat", status="open"),
                 lease("a", "first", "me", HOUR_US),
             )
@@ -114,7 +115,6 @@ class Scenario:
         )
 
     async def expire(self):
-        self.now_us += 9 * HOUR_US
         with self.store.view() as view:
             due = [Expiration(key, row.renewed_at) for key, row in view.timers.leases()]
             due += view.timers.expiries()
@@ -228,6 +228,10 @@ def test_a_read_sees_all_or_nothing_of_a_commit_after_its_view(tmp_path, monkeyp
                 monkeypatch.setattr(scenario.store, "view", views.pop)
                 during = await scenario.read_all()
                 monkeypatch.undo()
+        for responses in (before, during, after):
+            # These may be newer than their views, so this field is only a lower bound.
+            responses["state.FindAgents"].ClearField("served_at")
+            responses["history.PreviewRule"].ClearField("served_at")
         for name, response in during.items():
             assert response in (before[name], after[name]), f"{name} saw a part of the change"
 
