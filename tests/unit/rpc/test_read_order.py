@@ -56,7 +56,7 @@ FIELDS = {
 IGNORED_FIELDS = {
     "Status": ["history_confirmed_age_s"],
     "ListErasures": ["exported_at_us"],
-    "FindText": ["cursor", "searched"],
+    "FindText": ["cursor", "agent_id", "searched"],
 }
 """These depend on timing."""
 
