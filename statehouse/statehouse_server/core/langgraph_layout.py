@@ -99,6 +99,8 @@ _PLAIN_TYPES: Final = frozenset(
 )
 OBJECT_CODES: Final = range(6)
 """The MessagePack extensions that hold a module, the name of a class, and its arguments."""
+_SNAPSHOT_HEADER_BYTES_MAX: Final = 11
+"""The longest header of a MessagePack extension, and that of the list in it."""
 _CHUNK_NUMBER: Final = re.compile(r"[0-9]{6}")
 
 
@@ -166,6 +168,18 @@ def previous_chunk(key: str) -> str:
     channel, _, number = key.rpartition("/")
     has_previous = _CHUNK_NUMBER.fullmatch(number) and int(number)
     return f"{channel}/{int(number) - 1:06}" if has_previous else ""
+
+
+def is_full_chunk(key: str, size_bytes: int) -> bool:
+    """Whether a chunk may have been cut at the maximum size, in the middle of an item.
+
+    When a saver continues a large snapshot of 0.8.0, it moves the header out of the first chunk,
+    and keeps the other chunks. So a first chunk may be full although it is a few bytes shorter.
+    """
+    missing_bytes = CHUNK_BYTES_MAX - size_bytes
+    if 0 < missing_bytes <= _SNAPSHOT_HEADER_BYTES_MAX:
+        return not previous_chunk(key)
+    return missing_bytes == 0
 
 
 def is_trigger(channel: str) -> bool:

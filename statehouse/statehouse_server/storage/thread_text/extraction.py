@@ -25,7 +25,7 @@ from statehouse_server.core.keys import (
     terminated,
     u64,
 )
-from statehouse_server.core.langgraph_layout import CHUNK_BYTES_MAX, CheckpointOutline
+from statehouse_server.core.langgraph_layout import CheckpointOutline, is_full_chunk
 from statehouse_server.core.model import EventOperationRow, Kind
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows
@@ -100,7 +100,7 @@ class Extraction:
             row = self._row(record)
             if row is None:
                 continue
-            if key in continued and _size_of(row) == CHUNK_BYTES_MAX:
+            if key in continued and is_full_chunk(key, _size_of(row)):
                 has_full_chunk = True  # It is read together with the next one.
             elif has_full_chunk or not self._text.has_seen_all(self._first_part(record, row)):
                 pieces = self._pieces_of_chunk(key, record, row, commit_ts, checkpoints)
@@ -167,7 +167,7 @@ class Extraction:
             row = self._row(record) if record else None
             if row is None:
                 break
-            is_full = _size_of(row) == CHUNK_BYTES_MAX
+            is_full = is_full_chunk(key, _size_of(row))
             if not (is_full or is_string):
                 break
             self.has_inherited_text |= not record.startswith(self._segment.agent)

@@ -1,12 +1,15 @@
 """A search finds what a plain search of the written messages does, whatever has been extracted."""
 
 import base64
+import json
 import random
 from dataclasses import dataclass
 
 import pytest
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.checkpoint.serde.types import _DeltaSnapshot
+from statehouse.integrations.langgraph._format import chunks
 from statehouse_server.core.attributes import AgentQuery
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import agent_key
@@ -220,3 +223,27 @@ def test_the_background_job_finishes_a_thread_in_which_a_search_gave_up(threads,
         steps.close()
         list(job)
     assert threads.state.text_database.page(agent_key("default", "a")).through == commit_ts
+
+
+def test_text_is_found_in_a_large_snapshot_that_continues_one_of_0_8_0(threads, monkeypatch):
+    def commit(descriptor, parts):
+        record = json.dumps({"values": {"log": descriptor}}).encode()
+        writes = [write("langgraph/checkpoint//1", record, agent="a")]
+        for index, part in parts.items():
+            key = f"langgraph/channel//log/{index:06}"
+            writes.append(write(key, part, agent="a", kind=Kind.BYTES))
+        threads.commit(tagged("a"), *writes)
+
+    monkeypatch.setattr(chunks, "_REWRITTEN_SNAPSHOT_BYTES_MAX", 0)
+    log = ["x" * chunks.CHUNK_BYTES_MAX]
+    kind, old = JsonPlusSerializer().dumps_typed(_DeltaSnapshot(log))
+    parts = [old[: chunks.CHUNK_BYTES_MAX], old[chunks.CHUNK_BYTES_MAX :]]
+    commit([kind, "", [["", 2]]], dict(enumerate(parts)))
+
+    _, new = JsonPlusSerializer().dumps_typed(_DeltaSnapshot([*log, "quokka"]))
+    layout, written = chunks.split(kind, new, chunks.layout_of_chunks(parts))
+    assert len(written[0]) < chunks.CHUNK_BYTES_MAX
+    commit(layout.descriptor().to_json(), written)
+    assert threads.search("quokka") == ["a"]
+    # Read from the middle of the string, each letter would be a number.
+    assert threads.search("120 120") == []
