@@ -3,7 +3,7 @@
 Each attempt of a long read is short, because an open stream keeps the files of erased values on the
 node's disk. But some work cannot be resumed in its middle, such as the search of one large commit.
 The node then sends only keepalives, and the next attempt would begin the same work again. So an
-attempt that follows such a *stall* gets twice the time, and after a few stalls the call fails.
+attempt that follows such a *stall* gets more time, and after a few stalls the call fails.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,9 @@ from typing import Any, Final, Protocol
 
 from statehouse.errors import DeadlineExceededError, StatehouseError
 
-STALLS_MAX: Final = 5
+TIME_FACTORS: Final = (1, 4, 16)
+"""How long an attempt may last after 0, 1 and 2 stalls. An attempt that is too short is wasted, so
+they grow quickly."""
 
 
 class StreamPosition(Protocol):
@@ -43,7 +45,7 @@ class Stalls:
     @property
     def time_factor(self) -> int:
         """How many times as long as usual the next attempt may last."""
-        return 1 << min(self._count, STALLS_MAX - 1)
+        return TIME_FACTORS[min(self._count, len(TIME_FACTORS) - 1)]
 
     def record_attempt(self, error: StatehouseError, now_s: float) -> None:
         """Record an attempt that a node answered, and that then ended with a retryable error.
@@ -58,7 +60,7 @@ class Stalls:
         self._count += 1
         stalled_s = now_s - self._advanced_s
         # Attempts that break quickly, as in an election, get the client's timeout like any call.
-        if self._count >= STALLS_MAX and stalled_s >= self._timeout_s:
+        if self._count >= len(TIME_FACTORS) and stalled_s >= self._timeout_s:
             reason = "" if isinstance(error, DeadlineExceededError) else f" (last: {error})"
             raise DeadlineExceededError(
                 f"{self._position.describe()} made no progress in {stalled_s:.1f} s and"
