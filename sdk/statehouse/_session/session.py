@@ -564,9 +564,8 @@ class Session:
             left_s = max(until_s - time.monotonic(), 0) + _TIMER_SLACK_S
             return min(WATCH_S_MAX * self.jitter(), left_s), IdleTimeouts(first_s, later_s)
         if stalls.time_factor > 1:
-            # Only a node that keeps responding gets the extra time.
-            usual_s = min(self.timeout_s, STREAM_S_MAX)
-            return usual_s * stalls.time_factor, IdleTimeouts(first_s, STREAM_S_MAX)
+            # A short timeout of the client limits the wait for a response, but not the node's work.
+            return STREAM_S_MAX * stalls.time_factor, IdleTimeouts(first_s, STREAM_S_MAX)
         if is_reader:
             return timeout_s, IdleTimeouts(first_s, first_s)
         return timeout_s, None if has_timed_out else self._leader_idle_timeouts(timeout_s)

@@ -60,7 +60,7 @@ def test_attempts_grow_longer_only_until_the_stream_advances(monkeypatch):
     streams = [[state.FindTextResponse(cursor=bytes([at])), TIMEOUT] for at in b"11122"]
     session, lengths_s = session_with_clock(monkeypatch, FindText=[*streams, []])
     session.collect(text_search.pages(session, state.FindTextRequest()))
-    assert lengths_s == [5, 5, 20, 80, 5, 20]
+    assert lengths_s == [5, 5, 80, 320, 5, 80]
 
 
 def test_quick_failures_are_retried_for_the_clients_timeout():
