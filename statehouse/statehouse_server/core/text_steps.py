@@ -9,6 +9,7 @@ from collections.abc import Generator
 from typing import Final, TypeVar
 
 from statehouse_server.core.limits import SEARCH_TEXTS_MAX
+from statehouse_server.core.pauses import Pause
 
 Findings = int
 """A set of bits: bit n if text n occurs, `OPAQUE` and `EMBEDDED`."""
@@ -22,7 +23,7 @@ TEXTS: Final = OPAQUE - 1
 WINDOW_BYTES: Final = 16 * 1024
 
 _Result = TypeVar("_Result")
-Steps = Generator[None, None, _Result]
+Steps = Generator[Pause, None, _Result]
 """Work that yields whenever other calls may run, and then returns its result."""
 
 

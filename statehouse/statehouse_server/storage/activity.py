@@ -3,8 +3,6 @@
 It first scans the latest events, which usually fill a page. It then looks up the remaining agents
 or runs by name, since each has an index of its events. Both steps are bounded, so a result may end
 early with a `NextPage`.
-
-Long scans yield None periodically, so that other calls can run.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -26,6 +24,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import Event, EventBody
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, AgentRow, NextPage
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.lineage import Lineage
@@ -63,16 +62,16 @@ class Names(Protocol):
     def of_event(self, body: EventBody) -> Iterator[str]:
         """Yields the names that appear in an event."""
 
-    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | Pause]:
         """Yields all other names, in any order, perhaps more than once."""
 
-    def last_of(self, name: str) -> Generator[None, None, int]:
+    def last_of(self, name: str) -> Generator[Pause, None, int]:
         """Returns the last commit_ts of a name."""
 
 
 def latest_first(
     names: Names, events: Iterator[bytes], before: int, limit: int
-) -> Iterator[ActiveName | NextPage | None]:
+) -> Iterator[ActiveName | NextPage | Pause]:
     """Yields up to `limit` names whose last commit is before `before`, the latest first.
 
     It exceeds the limit rather than split the names of one commit. `events` holds the event rows
@@ -102,7 +101,7 @@ def latest_first(
 
 def _older_names(
     names: Names, seen: set[str], before: int, limit: int
-) -> Iterator[ActiveName | NextPage | None]:
+) -> Iterator[ActiveName | NextPage | Pause]:
     latest: dict[str, int] = {}
     count = 0
     for other in names.remaining(seen):
@@ -149,7 +148,7 @@ class AgentNames:
             ):
                 yield self._grouped(agent_id)
 
-    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | Pause]:
         start, group, group_size = b"", "", 0
         yield_point = YieldPoint()
         while (agent := self._first(self._prefix, start)) is not None:
@@ -166,7 +165,7 @@ class AgentNames:
             if yield_point.due():
                 yield None
 
-    def last_of(self, name: str) -> Generator[None, None, int]:
+    def last_of(self, name: str) -> Generator[Pause, None, int]:
         if not self.is_group(name):
             return self._last_event(agent_key(self._namespace, name))
         latest = 0
@@ -181,7 +180,7 @@ class AgentNames:
         is_longer = len(name) > len(self._prefix)
         return bool(self._delimiter) and is_longer and name.endswith(self._delimiter)
 
-    def count(self, name: str) -> Generator[None, None, int]:
+    def count(self, name: str) -> Generator[Pause, None, int]:
         """Returns the number of agents in a group."""
         count = 0
         for index, agent in enumerate(self._agents(name), 1):
@@ -228,7 +227,7 @@ class RunNames:
         if run_id and run_id.startswith(self._prefix) and self._is_in_scope(body.commit_ts):
             yield run_id
 
-    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | Pause]:
         begin = self._scope + escaped(self._prefix)
         row = self._rows.first(Table.RUNS, begin)
         yield_point = YieldPoint()
@@ -242,7 +241,7 @@ class RunNames:
                 yield None
             row = self._rows.first(Table.RUNS, run + _MAX_COMMIT_SUFFIX)
 
-    def last_of(self, name: str) -> Generator[None, None, int]:
+    def last_of(self, name: str) -> Generator[Pause, None, int]:
         yield from ()  # Makes this a generator.
         return self._last_of(name)
 
@@ -272,7 +271,7 @@ class Activity:
 
     def agents(
         self, namespace: str, prefix: str, delimiter: str, before: int, limit: int
-    ) -> Iterator[ActiveAgent | NextPage | None]:
+    ) -> Iterator[ActiveAgent | NextPage | Pause]:
         """Yields the agents whose last commit is before `before`, the latest first.
 
         Agents with a non-empty `delimiter` after the prefix are grouped by that part of their name.
@@ -305,7 +304,7 @@ class Activity:
 
     def runs(
         self, namespace: str, agent_id: str, prefix: str, before: int, limit: int
-    ) -> Iterator[ActiveRun | NextPage | None]:
+    ) -> Iterator[ActiveRun | NextPage | Pause]:
         """Yields the runs whose last commit is before `before`, the latest first.
 
         `prefix` filters run ids. With `agent_id`, only commits to that agent are considered.
@@ -323,8 +322,8 @@ class Activity:
                 yield active
 
     def live_agents(
-        self, namespace: str, agents: Iterable[AgentRow | None]
-    ) -> Iterator[AgentRow | None]:
+        self, namespace: str, agents: Iterable[AgentRow | Pause]
+    ) -> Iterator[AgentRow | Pause]:
         """Yields the agents that have at least one key with a value."""
         for row in agents:
             if row is None or (yield from self._is_live(namespace, row.agent_id)):
@@ -374,7 +373,7 @@ class Activity:
 
     def _agent(
         self, namespace: str, agent_id: str, last: Event
-    ) -> Generator[None, None, ActiveAgent]:
+    ) -> Generator[Pause, None, ActiveAgent]:
         is_live = yield from self._is_live(namespace, agent_id)
         generation = self._lineage.generation_at(agent_key(namespace, agent_id), self._last)
         (events,) = self.counts(namespace, agent_id, [self._last])
@@ -383,7 +382,7 @@ class Activity:
             first, parent_id = generation.first_commit_ts, generation.parent_id or ""
         return ActiveAgent(agent_id, last, 0, is_live, events, first, parent_id)
 
-    def _is_live(self, namespace: str, agent_id: str) -> Generator[None, None, bool]:
+    def _is_live(self, namespace: str, agent_id: str) -> Generator[Pause, None, bool]:
         for entry in self._records.live(namespace, agent_id, _ALL_KEYS, self._last):
             if entry is not None:
                 return True

@@ -24,6 +24,7 @@ from statehouse_server.core.keys import (
     record_key,
     terminated,
 )
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import FoundAgent
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.table_rows import MissingRowError, Rows
@@ -43,7 +44,7 @@ class AgentSearch:
         self._namespace = namespace_key(query.namespace)
         self._seek = rows.snapshot(Table.ATTRIBUTE_INDEX)
 
-    def run(self, may_read: Callable[[str], bool]) -> Iterator[FoundAgent | None]:
+    def run(self, may_read: Callable[[str], bool]) -> Iterator[FoundAgent | Pause]:
         """Yields the matching agents, and None after each other step."""
         query, secret = self._query, self._seek(SECRET)
         if secret is None or not query.sort_keys or not query.times_us:
@@ -57,7 +58,7 @@ class AgentSearch:
             agent_id = "" if position is None else agent_id_at(position)
             yield self._found(agent_id) if agent_id and may_read(agent_id) else None
 
-    def _positions(self, terms: list[bytes]) -> Iterator[bytes | None]:
+    def _positions(self, terms: list[bytes]) -> Iterator[bytes | Pause]:
         """Yields the positions of the agents with these terms and the prefix."""
         query = self._query
         start = attribute_index.position(query.sort_keys[-1])
@@ -77,7 +78,7 @@ class AgentSearch:
                 yield from sorted(match for match in matches if start <= match < end)
                 return
 
-    def _join(self, terms: list[bytes], start: bytes, end: bytes) -> Iterator[bytes | None]:
+    def _join(self, terms: list[bytes], start: bytes, end: bytes) -> Iterator[bytes | Pause]:
         """Yields the positions in a range that every term lists."""
         candidate, agreeing = start, 0
         for term in cycle(terms):
@@ -93,7 +94,7 @@ class AgentSearch:
                 yield candidate
                 candidate, agreeing = candidate + b"\x00", 0
 
-    def _by_name(self, terms: list[bytes]) -> Iterator[list[bytes] | None]:
+    def _by_name(self, terms: list[bytes]) -> Iterator[list[bytes] | Pause]:
         """Yields None for each agent with the prefix, then the positions of those that match."""
         scope, wanted = ENTRIES + self._namespace, set(terms)
         start = prefix = scope + escaped(self._query.prefix)

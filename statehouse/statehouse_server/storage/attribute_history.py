@@ -28,6 +28,7 @@ from statehouse_server.core.keys import (
     record_key,
 )
 from statehouse_server.core.model import Kind
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import AttributeHistory
 from statehouse_server.storage.history_index import HistoryIndexes, Source, Term
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
@@ -90,7 +91,7 @@ class AttributeHistorySearch:
         self._lineage = Lineage(rows, self._last)
         self._due = YieldPoint().due
 
-    def run(self, may_read: Callable[[str], bool]) -> Iterator[AttributeHistory | None]:
+    def run(self, may_read: Callable[[str], bool]) -> Iterator[AttributeHistory | Pause]:
         """Yields the matching agents in order of their names, and None now and then."""
         query = self._query
         scope = namespace_key(query.namespace)
@@ -107,7 +108,7 @@ class AttributeHistorySearch:
 
     def has_user(
         self, user_id: str, may_read: Callable[[str], bool]
-    ) -> Generator[None, None, bool]:
+    ) -> Generator[Pause, None, bool]:
         """Whether an agent that the caller may read has ever had this user."""
         namespace = self._query.namespace
         for agent, row in (yield from self._agents_with([("value", user_id)])):
@@ -129,7 +130,7 @@ class AttributeHistorySearch:
         row = self._rows.get(Table.AGENTS, agent)
         return [] if row is None else self._segments(agent_id, agent, generations.decode_agent(row))
 
-    def readable_since(self, thread: str) -> Generator[None, None, int | None]:
+    def readable_since(self, thread: str) -> Generator[Pause, None, int | None]:
         """Returns the commit since which an id stands for threads whose users can be read.
 
         That is its last removal or erasure before its oldest readable attributes, or 0. It is not
@@ -152,7 +153,7 @@ class AttributeHistorySearch:
             yield
         return since
 
-    def _candidates(self) -> Generator[None, None, Iterator[Row]]:
+    def _candidates(self) -> Generator[Pause, None, Iterator[Row]]:
         """Returns the rows of the agents that may match, in order."""
         namespace, terms = self._query.namespace, _terms_for(self._query)
         if self._query.agent_id:
@@ -162,7 +163,7 @@ class AttributeHistorySearch:
             return self._rows.forward(Table.AGENTS, scope, scope)
         return (yield from self._agents_with(terms))
 
-    def _agents_with(self, terms: list[Term]) -> Generator[None, None, Iterator[Row]]:
+    def _agents_with(self, terms: list[Term]) -> Generator[Pause, None, Iterator[Row]]:
         """Returns the rows of the agents that may have had one of the terms, in order."""
         namespace = self._query.namespace
         # The index has the agents that store a version, and their forks may inherit it.
@@ -185,7 +186,7 @@ class AttributeHistorySearch:
 
     def _first_matching_generation(
         self, agent_id: str, agent: bytes, latest: generations.AgentGeneration
-    ) -> Iterator[AttributeHistory | None]:
+    ) -> Iterator[AttributeHistory | Pause]:
         """Examines each generation alone: a reused name says nothing about the earlier agent."""
         through = self._last
         for generation in self._generations(agent, latest):
@@ -208,7 +209,7 @@ class AttributeHistorySearch:
 
     def _history(
         self, agent_id: str, agent: bytes, segments: list[LineageSegment]
-    ) -> Iterator[AttributeHistory | None]:
+    ) -> Iterator[AttributeHistory | Pause]:
         wanted = set(self._query.pairs)
         values: dict[str, dict[str, None]] = {
             name: {} for name in (*[name for name, _ in self._query.pairs], *self._query.names)
@@ -252,7 +253,7 @@ class AttributeHistorySearch:
                 through = start - 1
         return [*segments, LineageSegment(agent_id, agent, through)]
 
-    def _versions(self, segments: list[LineageSegment]) -> Iterator[_Version | None]:
+    def _versions(self, segments: list[LineageSegment]) -> Iterator[_Version | Pause]:
         """Yields the versions of the attributes that are still readable, the newest first."""
         for _, agent, through, since, mask in segments:
             key, since = agent + _KEY, max(since, self._erasing_before(agent) - 1)

@@ -12,6 +12,7 @@ from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, trimmed_record
 from statehouse_server.core.keys import Table, latest_key, record_suffix
 from statehouse_server.core.model import EventBody, EventOperationRow, Kind
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError, Rows
 
 Match = tuple[bytes, "EventBody", "Sequence[EventOperationRow]"]
@@ -65,8 +66,8 @@ def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> byt
 
 
 def with_values(
-    rows: Rows, scanned: Iterable[Match | None], read_ahead: int
-) -> Iterator[Batch | None]:
+    rows: Rows, scanned: Iterable[Match | Pause], read_ahead: int
+) -> Iterator[Batch | Pause]:
     """Yields the events of a scan in batches of at most `read_ahead`, with their values.
 
     Yields None periodically, so that other calls can run.
@@ -114,7 +115,7 @@ class _ReadAhead:
 
     def values(
         self, matches: Sequence[Match], count: int
-    ) -> Generator[None, None, list[bytes | None]]:
+    ) -> Generator[Pause, None, list[bytes | None]]:
         """Returns the `count` values of these events' operations, in order; see `Batch`."""
         self.capacity = self.capacity - len(matches) or self._events
         # Inlined key_of_record: a replay does this for each operation.

@@ -3,8 +3,6 @@
 An event row holds no values; each value is in the record of its version. A fork's events are those
 of its ancestors up to the fork points, followed by its own. These segments share no commit, so
 this is commit order.
-
-Long scans yield None periodically, so that other calls can run.
 """
 
 from __future__ import annotations
@@ -35,6 +33,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import Event, EventBody, EventOperationRow
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
@@ -266,7 +265,7 @@ class Events:
         with_proof: bool,
         read_ahead: int,
         complete: tuple[int, int] | None = None,
-    ) -> Iterator[Event | None]:
+    ) -> Iterator[Event | Pause]:
         """Yields the events in scope from a scan of event rows.
 
         Reads `read_ahead` events at a time, and yields None after each batch, when nothing is
@@ -305,7 +304,7 @@ class Events:
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
             raise trimmed_events(watermark + 1)
 
-    def _matches(self, event_rows: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
+    def _matches(self, event_rows: Iterable[bytes], scope: Scope) -> Iterator[Match | Pause]:
         yield_point = YieldPoint()
         decode, operations_of = codec.decode_event, scope.operation_filter()
         is_unrestricted = scope.is_unrestricted

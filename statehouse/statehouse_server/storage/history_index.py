@@ -33,6 +33,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 Term = tuple[str, ...]
@@ -83,7 +84,7 @@ class HistoryIndex:
             return False
         return len(self._keys) > max(2 * self._keys_after_scan, _REBUILD_KEYS_MIN)
 
-    def find(self, terms: Iterable[Term]) -> Generator[None, None, list[bytes]]:
+    def find(self, terms: Iterable[Term]) -> Generator[Pause, None, list[bytes]]:
         """Returns the keys that may have had one of the terms, in order."""
         keys, due = set(), YieldPoint().due
         for term in terms:
@@ -96,7 +97,7 @@ class HistoryIndex:
                     yield
         return sorted(keys)
 
-    def update(self, rows: Rows, last: int) -> Iterator[None]:
+    def update(self, rows: Rows, last: int) -> Iterator[Pause]:
         """Indexes the versions up to commit_ts `last`."""
         if self._keys_after_scan is None:
             yield from self._scan(rows)
@@ -104,7 +105,7 @@ class HistoryIndex:
         if self._through < last:
             yield from self._read_events(rows, last)
 
-    def _scan(self, rows: Rows) -> Iterator[None]:
+    def _scan(self, rows: Rows) -> Iterator[Pause]:
         scope = namespace_key(self._namespace) + escaped(self._source.agent_prefix)
         key_prefix = escaped(self._source.key_prefix)
         for agent, _ in rows.forward(Table.AGENTS, max(scope, self._scanned_agent), scope):
@@ -113,7 +114,7 @@ class HistoryIndex:
                 self._scanned_agent = agent
                 yield from self._scan_records(rows, agent + key_prefix)
 
-    def _scan_records(self, rows: Rows, prefix: bytes) -> Iterator[None]:
+    def _scan_records(self, rows: Rows, prefix: bytes) -> Iterator[Pause]:
         previous_key = b""
         previous_terms: set[Term] = set()
         for record, row in rows.forward(Table.RECORDS, max(prefix, self._scanned_record), prefix):
@@ -123,7 +124,7 @@ class HistoryIndex:
                 self._scanned_record, previous_key, previous_terms = record, key, terms
             yield
 
-    def _read_events(self, rows: Rows, last: int) -> Iterator[None]:
+    def _read_events(self, rows: Rows, last: int) -> Iterator[Pause]:
         for event_key, row in rows.forward(Table.EVENTS, u64(self._through + 1), b""):
             commit_ts = number_of(event_key)
             if commit_ts > last:
@@ -178,7 +179,7 @@ class HistoryIndexes:
 
     def find(
         self, rows: Rows, head: Head, source: Source, namespace: str, terms: Iterable[Term]
-    ) -> Generator[None, None, list[bytes]]:
+    ) -> Generator[Pause, None, list[bytes]]:
         """Returns the keys that may have had one of the terms up to `head`, in order."""
         index = self._indexes.get((source, namespace))
         # Starting anew drops what retention has removed, so memory follows the size of the store.

@@ -32,6 +32,7 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.memory_queries import MemoryQuery, MemoryVersion, Origin
 from statehouse_server.core.model import Kind, Metadata
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.attribute_history import AttributeHistorySearch
 from statehouse_server.storage.history_index import HistoryIndexes, Source, Term, has_value
 from statehouse_server.storage.table_rows import Row, Rows
@@ -105,13 +106,13 @@ class MemorySearch:
         self._is_user: dict[str, bool] = {}
         self._readable_since: dict[str, int | None] = {}
 
-    def run(self) -> Iterator[MemoryVersion | None]:
+    def run(self) -> Iterator[MemoryVersion | Pause]:
         """Yields the selected versions, and None after each other step."""
         if self._query.agent_id:
             return self._at_address()
         return self._unattributed() if self._query.unattributed else self._by_terms()
 
-    def _at_address(self) -> Iterator[MemoryVersion | None]:
+    def _at_address(self) -> Iterator[MemoryVersion | Pause]:
         """Yields the writes of some keys in any agent, including those that it has inherited."""
         query = self._query
         if not self._may_read(query.agent_id):
@@ -125,7 +126,7 @@ class MemorySearch:
                 is_selected = is_write and segment.since < commit_ts <= segment.through
                 yield self._version(record, row) if is_selected else None
 
-    def _by_terms(self) -> Iterator[MemoryVersion | None]:
+    def _by_terms(self) -> Iterator[MemoryVersion | Pause]:
         terms: set[Term] = {("name", name) for name in self._query.names}
         terms.update(("user", user) for user in self._query.users)
         terms.update(("thread", thread) for thread in self._query.threads)
@@ -135,7 +136,7 @@ class MemorySearch:
             else:
                 yield None
 
-    def _candidates(self, terms: Iterable[Term]) -> Iterator[Row | None]:
+    def _candidates(self, terms: Iterable[Term]) -> Iterator[Row | Pause]:
         """Yields all versions of the keys that may have had one of the terms."""
         namespace = self._query.namespace
         keys = yield from self._indexes.find(self._rows, self._head, _SOURCE, namespace, terms)
@@ -163,7 +164,7 @@ class MemorySearch:
 
     # -- Versions that nothing ties to a user
 
-    def _unattributed(self) -> Iterator[MemoryVersion | None]:
+    def _unattributed(self) -> Iterator[MemoryVersion | Pause]:
         """Yields one version for each key and origin."""
         seen: set[tuple[bytes, Origin]] = set()
         for candidate in self._candidates([_NO_USER]):
@@ -178,7 +179,7 @@ class MemorySearch:
                 commit_ts, _ = decode_record_suffix(record)
                 yield MemoryVersion(agent_id, key, commit_ts, is_readable=True, origin=origin)
 
-    def _origin_of(self, record: bytes, row: bytes) -> Generator[None, None, Origin | None]:
+    def _origin_of(self, record: bytes, row: bytes) -> Generator[Pause, None, Origin | None]:
         """Returns why a version has no user. None if it has one, or its thread can tell."""
         details = _details_of(row)
         if details is None or details.users:
@@ -197,13 +198,13 @@ class MemorySearch:
                 return None
         return "lost-thread" if writers else "script"
 
-    def _is_known_user(self, name: str) -> Generator[None, None, bool]:
+    def _is_known_user(self, name: str) -> Generator[Pause, None, bool]:
         """Whether an agent that the caller may read has had a user with this id."""
         if name not in self._is_user:
             self._is_user[name] = yield from self._threads.has_user(name, self._may_read)
         return self._is_user[name]
 
-    def _is_readable_thread(self, name: str, commit_ts: int) -> Generator[None, None, bool]:
+    def _is_readable_thread(self, name: str, commit_ts: int) -> Generator[Pause, None, bool]:
         """Whether the thread that made a commit can be read, and not merely one with its id."""
         for thread in self._threads_named(name):
             yield

@@ -3,8 +3,6 @@
 Two searches give the same result. One reads the agent's events backwards, and is slow if most of
 them are about other keys or are superseded. The other reads all keys with the prefix. They are
 interleaved, and the first to finish wins, so the cost is a small multiple of the better one's.
-
-Long scans yield None periodically, so that other calls can run.
 """
 
 from collections.abc import Generator, Iterator
@@ -15,6 +13,7 @@ from typing import Final
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.keys import escaped
 from statehouse_server.core.model import Kind, Record
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.mvcc.records import Records, VersionRef
@@ -26,7 +25,7 @@ probably win. Rewrites count too: a profile that changes in every turn hides the
 _HEAD_START_STEPS: Final = 8
 """The key search runs alone for this long: most namespaces of a store are small."""
 
-_Search = Generator[None, None, list[tuple[str, VersionRef]]]
+_Search = Generator[Pause, None, list[tuple[str, VersionRef]]]
 """Yields after each step, and returns the result."""
 
 
@@ -42,7 +41,7 @@ class RecentKeys:
     prefix: str
     at: int
 
-    def first(self, limit: int, *, may_be_trimmed: bool) -> Iterator[Record | None]:
+    def first(self, limit: int, *, may_be_trimmed: bool) -> Iterator[Record | Pause]:
         """Yields the first records.
 
         If the state at `at` may be trimmed, only the key search runs, because only it detects that.

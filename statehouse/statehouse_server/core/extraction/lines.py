@@ -12,6 +12,7 @@ from statehouse._shared.json_escapes import json_spellings
 from statehouse._shared.text_folding import fold_piece, fold_words
 
 from statehouse_server.core.extraction.values import Mark
+from statehouse_server.core.pauses import Pause
 
 OPAQUE_LINE: Final = b"\x01"
 """Stands for something that could not be read."""
@@ -36,7 +37,7 @@ def term_of(text: str) -> bytes:
     return fold_words(text)[:TERM_BYTES_MAX]
 
 
-def lines_of(pieces: Iterable[str | Mark]) -> Iterator[bytes | None]:
+def lines_of(pieces: Iterable[str | Mark]) -> Iterator[bytes | Pause]:
     """Yields the lines of one record, and None after each other step."""
     text, prefix = "", b""
     for count, piece in enumerate(pieces, start=1):
@@ -62,7 +63,7 @@ def lines_of(pieces: Iterable[str | Mark]) -> Iterator[bytes | None]:
         yield from _folded(text, b"")
 
 
-def _folded(text: str, prefix: bytes) -> Iterator[bytes | None]:
+def _folded(text: str, prefix: bytes) -> Iterator[bytes | Pause]:
     folded = []
     # The ends of a blob may be words beside it.
     text = " ".join(_split_at_blobs(text, kept_chars=TERM_BYTES_MAX))

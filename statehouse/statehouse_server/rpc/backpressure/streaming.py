@@ -7,6 +7,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from statehouse_server.core import limits
+from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.backpressure.scheduler import (
     KEEPALIVE_INTERVAL_S,
     THROTTLE_AFTER_S,
@@ -22,7 +23,7 @@ _LARGE_ROWS_MAX = 4
 
 async def messages(
     pacer: Pacer,
-    rows: Iterable[Row | None],
+    rows: Iterable[Row | Pause],
     size: Callable[[Row], int],
     build: Callable[[list[Row]], Message],
     *,
@@ -80,7 +81,7 @@ async def _encoded(
     return await asyncio.to_thread(lambda: build(rows).SerializeToString())
 
 
-def limit_rows(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
+def limit_rows(rows: Iterable[Row | Pause], count: int) -> Iterator[Row | Pause]:
     """Yield the first `count` rows (all if 0). A None is a pause in the scan, and is passed on."""
     yielded = 0
     for row in rows:

@@ -9,6 +9,7 @@ from typing import Any
 
 from statehouse_proto.v2 import history_pb2
 
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact_author
@@ -143,8 +144,8 @@ def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:
 
 
 def _visible_runs(
-    runs: Iterator[ActiveRun | NextPage | None], may_read: Callable[[str], bool], limit: int
-) -> Iterator[ActiveRun | NextPage | None]:
+    runs: Iterator[ActiveRun | NextPage | Pause], may_read: Callable[[str], bool], limit: int
+) -> Iterator[ActiveRun | NextPage | Pause]:
     """The first `limit` runs that wrote to an agent that the caller may read."""
     for row in runs:
         if row is None or isinstance(row, NextPage):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from statehouse_server.core import limits
 from statehouse_server.core.model import Event
+from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.filtering import without_unreadable_reads
 from statehouse_server.rpc.backend import StateView
@@ -45,7 +46,7 @@ class EventScope:
 
     def events(
         self, view: StateView, start: int, end: int, batch_size: int, *, newest_first: bool = False
-    ) -> Iterator[Event | None]:
+    ) -> Iterator[Event | Pause]:
         """The events from start to end, inclusive, read `batch_size` at a time."""
         if self.proof_only:
             return view.links(start, end)

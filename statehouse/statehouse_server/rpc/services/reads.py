@@ -13,6 +13,7 @@ from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure import streaming
 from statehouse_server.rpc.backpressure.admission import Admission
@@ -22,7 +23,7 @@ from statehouse_server.rpc.services.point_reads import is_stale
 
 Agent = tuple[str, str]
 """A namespace, and the name of an agent in it."""
-Verifier = Callable[[], Iterator[None]]
+Verifier = Callable[[], Iterator[Pause]]
 
 Row = TypeVar("Row")
 
@@ -139,7 +140,7 @@ class Reads:
 
     def verification_steps(
         self, view: StateView, request: Any, queries: Iterable[Any]
-    ) -> Iterator[None]:
+    ) -> Iterator[Pause]:
         """Verify the queried agents if the request asks for that, yielding after each step."""
         for verify in _verifiers(view, request, queries).values():
             yield from verify()
@@ -170,7 +171,7 @@ class Reads:
                     yield
 
     async def _verify_agent(
-        self, agent: Agent, steps: Iterator[None]
+        self, agent: Agent, steps: Iterator[Pause]
     ) -> AsyncGenerator[bytes, None]:
         in_flight = self._verifying[agent] = asyncio.get_running_loop().create_future()
         try:
@@ -205,7 +206,7 @@ class Reads:
 
     def stream(
         self,
-        rows: Iterable[Row | None],
+        rows: Iterable[Row | Pause],
         size: Callable[[Row], int],
         build: Callable[[list[Row]], Message],
     ) -> AsyncGenerator[bytes, None]:
@@ -217,7 +218,7 @@ class Reads:
         view: StateView,
         request: Any,
         queries: Iterable[Any],
-        rows: Iterable[Row | None],
+        rows: Iterable[Row | Pause],
         size: Callable[[Row], int],
         build: Callable[[list[Row]], Message],
     ) -> AsyncGenerator[bytes, None]:

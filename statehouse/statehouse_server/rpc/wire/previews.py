@@ -9,6 +9,7 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_server.core import large_values, system_records
 from statehouse_server.core.codec import ERASED, TRIMMED_VALUE, AttachedValue
 from statehouse_server.core.model import Context, Event, Kind, Record
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import DiffRow, VersionRow
 
 Row = TypeVar("Row")
@@ -41,8 +42,8 @@ def fill_preview(message: common_pb2.Value, kind: int, value: Preview) -> None:
 
 
 def truncate_rows(
-    rows: Iterator[Row | None], truncate: Callable[[Row, int], Row], request: Any
-) -> Iterator[Row | None]:
+    rows: Iterator[Row | Pause], truncate: Callable[[Row, int], Row], request: Any
+) -> Iterator[Row | Pause]:
     """Truncate the rows' values, if the request asks for previews."""
     if not request.HasField("preview_bytes"):
         return rows

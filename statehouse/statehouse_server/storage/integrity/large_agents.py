@@ -11,6 +11,7 @@ from typing import Final
 from statehouse_server.core import codec
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.keys import Table, names
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.integrity.verification import Verification
 from statehouse_server.storage.integrity.verified_agents import (
@@ -90,7 +91,7 @@ class LargeAgents:
         if not is_known and is_large(self._rows, lineage, agent[0], segments):
             self._verified.add_large(agent, generations)
 
-    def check(self, agent: LargeAgent) -> Generator[None, None, Fault | None]:
+    def check(self, agent: LargeAgent) -> Generator[Pause, None, Fault | None]:
         """Verifies all events, values and key indexes of an agent, yielding None periodically.
 
         Raises RequestError (OVERLOADED) while values of the agent are being erased.

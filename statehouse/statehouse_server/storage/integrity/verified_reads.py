@@ -38,6 +38,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.integrity.generation_check import (
     GenerationCheck,
@@ -99,7 +100,7 @@ class ReadVerifier:
 
     def verify_agent(
         self, agent: Names, keys: Collection[str], known: KnownCommit
-    ) -> Iterator[None]:
+    ) -> Iterator[Pause]:
         """Verifies an agent's key indexes, yielding None periodically.
 
         If `keys` is not empty, only they will be read. Raises RequestError on a mismatch.
@@ -207,7 +208,7 @@ class ReadVerifier:
 
     def _indexes_match(
         self, agent: Names, segments: list[LineageSegment]
-    ) -> Generator[None, None, bool]:
+    ) -> Generator[Pause, None, bool]:
         """Whether the key indexes match the agent's events."""
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due

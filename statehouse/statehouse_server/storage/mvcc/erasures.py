@@ -27,6 +27,7 @@ from statehouse_server.core.keys import (
     terminated,
 )
 from statehouse_server.core.model import Event, EventOperationRow, Kind, Record
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
@@ -158,11 +159,11 @@ def later_erasures(
 
 def with_erasures(
     rows: Rows,
-    events: Iterable[Event | None],
+    events: Iterable[Event | Pause],
     segments: Sequence[LineageSegment],
     later: dict[int, int],
     prefix: str,
-) -> Iterator[Event | None]:
+) -> Iterator[Event | Pause]:
     """Masks inherited values, and omits the erasures that do not affect the reader.
 
     `later` is the result of `later_erasures`; `prefix` is the reader's key prefix.
@@ -246,7 +247,7 @@ def _covers_any(
     erasure: system_records.Erasure,
     segments: Sequence[LineageSegment],
     yield_point: YieldPoint,
-) -> Generator[None, None, bool]:
+) -> Generator[Pause, None, bool]:
     """Returns whether an erasure covers a version in these segments; yields while scanning."""
     for segment in segments:
         last = min(segment.through, erasure.before - 1) if erasure.before else segment.through

@@ -10,6 +10,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import Table, agent_key, names, record_key, terminated
 from statehouse_server.core.large_values import OPEN, UPLOAD_ID_BYTES, VALUE_ID_BYTES, PartAddress
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.table_rows import Rows
 
@@ -22,7 +23,7 @@ class Parts:
         self._last = last
         self._lineage = lineage
 
-    def find(self, address: PartAddress) -> Iterator[bytes | None]:
+    def find(self, address: PartAddress) -> Iterator[bytes | Pause]:
         """Yields None while it searches, and then the part if the agent can still read it.
 
         The reader may have read at any point, so every agent that has had the name is searched.
@@ -72,7 +73,7 @@ class Parts:
                 yield names(upload[:-UPLOAD_ID_BYTES])[0], upload[-UPLOAD_ID_BYTES:]
 
 
-def verify_parts(rows: Rows, record: bytes, row: bytes) -> Generator[None, None, bool]:
+def verify_parts(rows: Rows, record: bytes, row: bytes) -> Generator[Pause, None, bool]:
     """Returns whether the parts of a record match its manifest, yielding after each part."""
     try:
         manifest = large_values.manifest_of(row)

@@ -5,6 +5,7 @@ from typing import NamedTuple, TypeVar
 
 from statehouse_server.core.keys import Table, escaped, terminated
 from statehouse_server.core.limits import NAME_BYTES_MAX
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.table_rows import Row, Rows
 
 Item = TypeVar("Item")
@@ -60,8 +61,8 @@ class PrefixScan(NamedTuple):
 
 
 def common_prefixes(
-    names: Callable[[PrefixScan], Iterator[str | None]], scan: PrefixScan, delimiter: str
-) -> Iterator[str | None]:
+    names: Callable[[PrefixScan], Iterator[str | Pause]], scan: PrefixScan, delimiter: str
+) -> Iterator[str | Pause]:
     """Cuts the names of a scan off after the first delimiter that follows the prefix, as S3 does.
 
     Each result is yielded once, and the scan seeks past the other names that begin with it.
@@ -85,8 +86,8 @@ def common_prefixes(
 
 
 def join_by_key(
-    left: Iterator[tuple[str, Item] | None], right: Iterator[tuple[str, Item] | None]
-) -> Iterator[tuple[str, Item | None, Item | None] | None]:
+    left: Iterator[tuple[str, Item] | Pause], right: Iterator[tuple[str, Item] | Pause]
+) -> Iterator[tuple[str, Item | None, Item | None] | Pause]:
     """Joins two scans by key, in bytewise order."""
     a = yield from _next(left)
     b = yield from _next(right)
@@ -105,8 +106,8 @@ def join_by_key(
 
 
 def _next(
-    walk: Iterator[tuple[str, Item] | None],
-) -> Generator[None, None, tuple[str, Item] | None]:
+    walk: Iterator[tuple[str, Item] | Pause],
+) -> Generator[Pause, None, tuple[str, Item] | None]:
     for item in walk:
         if item is not None:
             return item

@@ -8,6 +8,7 @@ from statehouse_server.core.apply.retention.policy import RetentionPolicy
 from statehouse_server.core.apply.retention.trimming import Trimmed, Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.codec import Head
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.system_records import Rule
 from statehouse_server.storage.table_rows import DryRunView, Rows
 
@@ -22,7 +23,7 @@ class Retention:
         """Returns the rules of a namespace, in the order of their names."""
         return RetentionPolicy(self._rows, Commits(self._rows), 0).rules(namespace)
 
-    def preview(self, namespace: str, rule: Rule, now_us: int) -> Iterator[Trimmed | None]:
+    def preview(self, namespace: str, rule: Rule, now_us: int) -> Iterator[Trimmed | Pause]:
         """Yields None while scanning, then what this rule would have trimmed an hour from now.
 
         It looks ahead because commits are kept for at least an hour, to deduplicate retries.

@@ -27,6 +27,7 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.langgraph_layout import CheckpointOutline, is_full_chunk
 from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows
 
@@ -67,7 +68,7 @@ class Extraction:
         self.through = max(after, segment.since)
         self.has_inherited_text = False
 
-    def lines(self) -> Iterator[Line | None]:
+    def lines(self) -> Iterator[Line | Pause]:
         """Yields the lines in commit order, and None after each other step."""
         agent = self._segment.agent
         for key, _ in self._rows.forward(Table.AGENT_EVENTS, agent + u64(self.through + 1), agent):
@@ -79,7 +80,7 @@ class Extraction:
             yield None
         self.through = max(self.through, self._segment.through)
 
-    def _lines_of_commit(self, commit_ts: int) -> Iterator[Line | None]:
+    def _lines_of_commit(self, commit_ts: int) -> Iterator[Line | Pause]:
         records: list[tuple[int, str, bytes]] = []
         chunks: list[tuple[int, str, bytes]] = []
         for index, operation in enumerate(operations_at(self._rows, commit_ts)):

@@ -21,6 +21,7 @@ from statehouse_server.core.apply.retention.watermarks import is_trimmed
 from statehouse_server.core.codec import Head
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.keys import Table, agent_key, names
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.text_steps import Steps
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import Rows
@@ -109,7 +110,7 @@ class ThreadText:
         with database.claimed(agent, is_background=True) as claim:
             yield from self._extracted(segment, database.page(agent) or Page(token_bytes(8)), claim)
 
-    def pages(self, segment: LineageSegment, after: int = 0) -> Iterator[Page | None]:
+    def pages(self, segment: LineageSegment, after: int = 0) -> Iterator[Page | Pause]:
         """Yields pages with all of a segment's lines after a commit, and None after other steps.
 
         They may also have earlier lines, and later ones than the segment's, which must be ignored.
@@ -166,7 +167,7 @@ class ThreadText:
 
     def _saved(
         self, database: TextDatabase, segment: LineageSegment, newest: Page, after: int
-    ) -> Generator[Page | None, None, int]:
+    ) -> Generator[Page | Pause, None, int]:
         """Yields the saved pages, and returns the commit_ts up to which they were complete."""
         for number in range(self._first_needed(segment.agent, newest, after), newest.number):
             page = database.page(segment.agent, number)
@@ -195,7 +196,7 @@ class ThreadText:
 
     def _extracted(
         self, segment: LineageSegment, page: Page, claim: Claim | None = None
-    ) -> Iterator[Page | None]:
+    ) -> Iterator[Page | Pause]:
         """Continues a page with the lines of later commits. With a claim, it saves the result."""
         extraction = Extraction(self.rows, self.lineage(), segment, page.through)
         page = replace(page, read_at=max(page.read_at, self.head.commit_ts))

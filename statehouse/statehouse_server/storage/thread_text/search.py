@@ -18,6 +18,7 @@ from statehouse_server.core.extraction.lines import (
     WHOLE_MESSAGE,
     term_of,
 )
+from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import FoundAgent
 from statehouse_server.core.text_queries import AgentsCursor, AgentsReport, Cursor, Match, Place
 from statehouse_server.core.text_steps import OPAQUE, WINDOW_BYTES, Findings, Steps
@@ -51,8 +52,8 @@ class ThreadsWithAll:
         self._cursor = start
 
     def run(
-        self, agents: Iterable[FoundAgent | None], may_read: Callable[[str], bool]
-    ) -> Iterator[AgentsReport | None]:
+        self, agents: Iterable[FoundAgent | Pause], may_read: Callable[[str], bool]
+    ) -> Iterator[AgentsReport | Pause]:
         """Searches the agents after the cursor. Yields reports, and None after each other step."""
         between_agents = Cursor(self._cursor.within.at)
         match_count = 0
@@ -86,7 +87,7 @@ class ThreadsWithAll:
                 return False
         return True
 
-    def _has_all(self, agent_id: str) -> Generator[AgentsReport | None, None, bool]:
+    def _has_all(self, agent_id: str) -> Generator[AgentsReport | Pause, None, bool]:
         """Whether an agent has all of the texts, or an opaque value that may hide them."""
         start = self._cursor.within
         if start.agent_id != agent_id or self._cursor.missing:
@@ -124,7 +125,7 @@ class ThreadsWithAll:
 
 def places_in_thread(
     text: ThreadText, namespace: str, terms: Sequence[bytes], start: Cursor
-) -> Iterator[tuple[list[Match], Cursor] | None]:
+) -> Iterator[tuple[list[Match], Cursor] | Pause]:
     """Yields the versions in which a thread first wrote a line with a term, and where to resume."""
     after = 0 if start.row else start.part
     segment = text.own_segment(namespace, start.agent_id, min(start.at, text.head.commit_ts))
@@ -177,7 +178,7 @@ def _matching(
     return matching
 
 
-def _read_ahead(agents: Iterable[FoundAgent | None]) -> Iterator[FoundAgent | None]:
+def _read_ahead(agents: Iterable[FoundAgent | Pause]) -> Iterator[FoundAgent | Pause]:
     listed = []
     for agent in agents:
         yield None
