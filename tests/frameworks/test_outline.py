@@ -20,8 +20,10 @@ from statehouse.conversations._threads.outlining import (
     OutlineTooLargeError,
     read_outline,
 )
+from statehouse.conversations._threads.reading import read_for_display
 from statehouse.integrations.langgraph import StatehouseSaver
 
+from statehouse import conversations
 from tests.frameworks import long_run
 from tests.frameworks.conversation_data import CHANNELS, config, state_of
 from tests.frameworks.importing_support import run as run_import
@@ -258,6 +260,8 @@ def test_a_deep_agent_fails_in_a_subagent_and_then_waits(statehouse, saver, page
     outline = check_outline(statehouse, "t")
     assert [run.input for run in outline.runs] == [long_run.TASK] * 3
     assert (outline.totals.tokens, outline.totals.lacks_calls) == (sum(used), False)
+    full = conversations.read(statehouse, "t")
+    assert read_for_display(statehouse, "t", full.commit_ts, None, 1000, None).steps == full.steps
     kinds = [mark.kind for mark in Picture(outline).marks()]
     assert [kinds.count(kind) for kind in ("file", "approval", "error")] == [18, 1, 7]
     shown = page("/agent?id=t&n=1")

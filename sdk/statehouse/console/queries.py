@@ -24,6 +24,7 @@ from statehouse._session.downloads import without_large_previews
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
+from statehouse.conversations._threads.reading import read_for_display
 from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse.models import (
     ABSENT,
@@ -290,8 +291,6 @@ class NamespaceView:
         path: str,
         limit: int | None,
         before: str = "",
-        *,
-        with_abandoned: bool = False,
     ) -> Conversation:
         """Return one page of a conversation."""
         return await self.decode(
@@ -301,7 +300,15 @@ class NamespaceView:
             path=path or None,
             limit=limit,
             before=before or None,
-            with_abandoned=with_abandoned,
+            with_abandoned=False,
+        )
+
+    async def transcript(
+        self, agent_id: str, at: int | None, path: str, limit: int, before: str = ""
+    ) -> Conversation:
+        """Return one page of a conversation for display, with its abandoned branches."""
+        return await self.decode(
+            read_for_display, agent_id, at or self.head, path or None, limit, before or None
         )
 
     async def decode_commits(

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from typing import Any, Final
 
+from starlette.concurrency import run_in_threadpool
 from starlette.responses import RedirectResponse, Response
 
 from statehouse.console.picture import Picture
@@ -46,8 +47,8 @@ async def variables(
         "draws_later": has_long_turn or commits <= DRAWN_CHAT_COMMITS_MAX,
         "is_long": is_long,
         "outline": outline,
-        "picture": Picture(outline) if outline else None,
-        "page_outline": Outline.of_page(page),
+        "picture": await run_in_threadpool(Picture, outline) if outline else None,
+        "page_outline": await run_in_threadpool(Outline.of_page, page),
     }
 
 

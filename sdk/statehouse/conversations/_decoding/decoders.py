@@ -109,6 +109,15 @@ class Decoder(ABC):
         """Return False if a quick check shows that no step since a commit_ts is abandoned."""
         return True
 
+    async def read_for_display(
+        self, source: Source, paths: list[str], path: str, limit: int, before: str | None
+    ) -> Conversation:
+        """Like `read_with_abandoned`, for a page that is read again after each step of a run.
+
+        It may show what each step wrote, without checking that against the whole state.
+        """
+        return await self.read_with_abandoned(source, paths, path, limit, before)
+
     async def read_history(
         self,
         source: Source,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from statehouse.conversations._decoding.decoders import OutlineCache
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._threads.detection import detect
 from statehouse.conversations._threads.outline import Outline
+from statehouse.conversations._threads.reading import find_conversation
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
@@ -96,13 +96,8 @@ async def read_outline(
     memo = memo or OutlineMemo()
     at = max(at, memo.commit_ts)
     # This is also where the node checks that the caller may still read the thread.
-    decoder, paths = await detect(Source(client, agent_id, at))
+    decoder, paths, path = await find_conversation(Source(client, agent_id, at), path or None)
     await _catch_up(client, agent_id, at, memo)
-    if not path and len(paths) == 1:
-        path = paths[0]
-    if decoder is None or path not in paths:
-        name = f" {path!r}" if path else ""
-        raise NotFoundError(f"agent {agent_id!r} has no conversation{name} at commit_ts {at}")
     if (path, limit, before) not in memo.outlines:
         source = _LimitedSource(client, agent_id, at, _Allowance(bytes_max))
         page = await decoder.outline(source, paths, path, limit, before, memo.cache)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse.conversations._decoding.decoders import installed
+from statehouse.conversations._decoding.decoders import Decoder, installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
 from statehouse.conversations.clients import for_both_clients
@@ -56,6 +56,30 @@ async def read(
     """
     check_positive(limit=limit)
     source = await _source(client, agent_id, at)
+    decoder, paths, path = await find_conversation(source, path)
+    if with_abandoned:
+        return await decoder.read_with_abandoned(source, paths, path, limit, before)
+    return await decoder.read(source, paths, path, limit, before)
+
+
+@for_both_clients
+async def read_for_display(
+    client: AsyncStatehouse,
+    agent_id: str,
+    at: int,
+    path: str | None,
+    limit: int,
+    before: str | None,
+) -> Conversation:
+    """Read a page for the console; see `Decoder.read_for_display`."""
+    source = await _source(client, agent_id, at)
+    decoder, paths, path = await find_conversation(source, path)
+    return await decoder.read_for_display(source, paths, path, limit, before)
+
+
+async def find_conversation(source: Source, path: str | None) -> tuple[Decoder, list[str], str]:
+    """Return an agent's decoder, its paths, and the given or default path. Raises NotFoundError."""
+    agent_id = source.agent_id
     decoder, paths = await detect(source)
     if decoder is None:
         raise NotFoundError(
@@ -70,9 +94,7 @@ async def read(
             f"agent {agent_id!r} has no conversation {path!r}; pass one of list_paths() as"
             f" path, such as {examples}"
         )
-    if with_abandoned:
-        return await decoder.read_with_abandoned(source, paths, path, limit, before)
-    return await decoder.read(source, paths, path, limit, before)
+    return decoder, paths, path
 
 
 @for_both_clients

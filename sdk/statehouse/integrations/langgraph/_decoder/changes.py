@@ -55,7 +55,8 @@ class MessageChannel:
     """The channel that holds a graph's messages. `decode` converts each one.
 
     With `additions_only`, a change of a `DeltaChannel` may lack old messages that it removed, and
-    the ids that a snapshot gave to the others. Finding those takes the whole list.
+    the ids that a snapshot gave to the others. Finding those takes the whole list. With
+    `trusts_writes`, removals are found, but an append is not compared with a snapshot.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class MessageChannel:
         decode: Callable[[Any], Message] = message_of,
         *,
         additions_only: bool = False,
+        trusts_writes: bool = False,
     ) -> None:
+        self._trusts_writes = trusts_writes or additions_only
         self.additions_only = additions_only
         self.name = name
         self._reader = reader
@@ -368,7 +371,7 @@ class MessageChannel:
 
     async def _skips_snapshots(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
         """Return whether to take a change from the writes, even if either end is a snapshot."""
-        if not self.additions_only or parent is None or parent.loss or child.source != "loop":
+        if not self._trusts_writes or parent is None or parent.loss or child.source != "loop":
             return False
         if self.name in child.deltas:
             return True

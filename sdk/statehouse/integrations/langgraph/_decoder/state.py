@@ -62,7 +62,7 @@ async def message_channel(reader: GraphReader, checkpoint: Checkpoint) -> str:
         return usual
     others = [name for name in _channels(checkpoint) if _may_be_list(checkpoint, name)]
     others = [name for name in others if name != usual]
-    if not others:
+    if not others or (others == [FILES] and is_deep_agent(checkpoint)):
         return usual
     return await _input_channel(reader, checkpoint, [usual, *others]) or usual
 

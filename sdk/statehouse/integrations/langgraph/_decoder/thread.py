@@ -183,6 +183,13 @@ class LangGraphDecoder(Decoder):
         """Look for a branch among the checkpoints, without reading any message."""
         return await may_have_branched(GraphReader(source, ""), since)
 
+    async def read_for_display(
+        self, source: Source, paths: list[str], path: str, limit: int, before: str | None
+    ) -> Conversation:
+        """Read one page without a deep agent's snapshots, each of which has all its messages."""
+        reader = _ThreadReader(source, _subgraphs_of(paths), for_display=True)
+        return await reader.read(path, limit, before, with_abandoned=True)
+
     async def read_history(
         self,
         source: Source,
@@ -296,12 +303,14 @@ class _ThreadReader:
         outer: Source | None = None,
         *,
         for_history: bool = False,
+        for_display: bool = False,
         finds_subgraphs: bool = False,
     ) -> None:
         self._source = source
         self._outer = outer or source
         self._subgraphs = subgraphs
         self._for_history = for_history
+        self._for_display = for_display
         self._finds_subgraphs = finds_subgraphs
 
     async def read(
@@ -360,11 +369,16 @@ class _ThreadReader:
         with_pending: bool,
     ) -> _Branch:
         """Decode consecutive checkpoints. `limit` applies to each of their subgraphs."""
-        channel = MessageChannel(reader, channel_name, additions_only=self._for_history)
+        _, last = edges[-1]
+        channel = MessageChannel(
+            reader,
+            channel_name,
+            additions_only=self._for_history,
+            trusts_writes=self._for_display and is_deep_agent(last),
+        )
         if self._for_history:
             # A subgraph returns the whole conversation, so its result grows with the thread.
             await reader.outline_sole_tasks(_with_stored_outcome(edges, channel_name))
-        _, last = edges[-1]
         # Its input has the whole conversation too, which the steps of its caller already show.
         skips_inputs = self._for_history and bool(reader.keys.ns)
         shown_edges = [edge for edge in edges if not (skips_inputs and _only_stores_input(edge))]
@@ -468,7 +482,13 @@ class _ThreadReader:
     async def _subgraph(self, path: str, limit: int | None, since: int, at: int) -> Conversation:
         """Read what a subgraph did between two commits."""
         source = replace(self._source, commit_ts=at)
-        nested = _ThreadReader(source, self._subgraphs, self._outer, for_history=self._for_history)
+        nested = _ThreadReader(
+            source,
+            self._subgraphs,
+            self._outer,
+            for_history=self._for_history,
+            for_display=self._for_display,
+        )
         return await nested.read(path, limit, None, since)
 
     async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
