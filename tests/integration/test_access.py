@@ -818,3 +818,18 @@ def test_expire_deletes_only_what_the_user_may(secure, options, monkeypatch, cap
         assert run_expire("--limit", "1") == (1, ["own-idle"], spared)
         assert admin.list_agents() == ["hidden", "hidden-fork", "own-parent", "read-only"]
         assert admin.get("hidden-fork", "message") == "hello"
+
+
+def test_explain_does_not_call_an_unreadable_key_deleted(secure, capsys):
+    with secure.client(namespace="audit") as admin:
+        cause = admin.put("payroll", "salary", "a fortune")
+        with admin.begin_transaction(caused_by=cause) as tx:
+            tx.put("loan", "granted", bool(tx.get("payroll", "salary")))
+    secure.create_user("loan-auditor", Grant.on("audit/loan", "read"))
+    options = ["--url", secure.nodes[0].client_address, "--namespace", "audit"]
+    options += ["--credentials", str(secure.directory / "certs/loan-auditor.toml")]
+    assert run([*options, "explain", "loan", "granted", "--full"]) == 0
+    text = capsys.readouterr().out
+    assert "changed hidden/hidden\n" in text
+    assert "read hidden/hidden\n" in text
+    assert "fortune" not in text

@@ -214,6 +214,8 @@ class Tree:
         return [f"read {first}", *(f"and {text}" for text in others), f"set by {source}"]
 
     def _read_text(self, read: Read, writer: ExplainedCommit) -> str:
+        if _is_hidden(read):
+            return _names([read])
         version = read.namespace, read.key, read.version
         writes = [op for op in writer.operations if (op.namespace, op.key, op.version) == version]
         own = next((write for write in writes if write.agent_id == read.agent_id), None)
@@ -239,10 +241,12 @@ class Tree:
         if write.system_change is not None:
             return one_line(str(write.system_change))
         version = Read(write.namespace, write.agent_id, write.key, write.version, commit.commit_ts)
+        if _is_hidden(version):
+            return f"changed {_names([version])}"
         if write.deleted:
             return f"deleted {_names([version])}"
         if not (self._full or self._is_complete(write)):
-            return f"wrote {_names([version])}"  # Not worth a request: it was written in passing.
+            return f"wrote {_names([version])}"  # Nothing here read it, so spare the request.
         return f"wrote {_names([version])}{self._value_text(version, write)}"
 
     def _value_text(self, version: Read, write: Operation | None) -> str:
@@ -296,6 +300,14 @@ def _read_edges(reads: Sequence[Read]) -> Iterator[_Edge]:
             yield _Edge(commit_ts=commit_ts, reads=group)
         else:
             yield _Edge(f"read {_names(group)} ({'trimmed' if commit_ts else 'absent'})")
+
+
+def _is_hidden(read: Read) -> bool:
+    """Return whether the node has blanked a key that the user may not read.
+
+    Such a write has no value, so it would otherwise look like a delete.
+    """
+    return (read.agent_id, read.key, read.version) == ("hidden", "hidden", 0)
 
 
 def _names(reads: Sequence[Read]) -> str:
