@@ -12,6 +12,7 @@ import argparse
 import importlib
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -125,8 +126,9 @@ def run_command(
         case "resume":
             return agent.resume()
         case "replay":
-            for line in client.replay_pretty(options.agent_id, verbose=options.verbose):
-                print(line)
+            # `statehousectl replay` shows what each commit changed. It reads the same environment.
+            replay = [sys.executable, "-m", "statehouse.cli", "replay", options.agent_id]
+            return subprocess.call([*replay, "--verbose"] if options.verbose else replay)
         case "reset":
             console.info(f"Deleted {memory.reset()} keys; their history is kept.")
         case _:

@@ -83,6 +83,8 @@ def test_question_is_answered_and_every_step_is_recorded(cluster, agent_id, exam
     replayed = example.run("replay")
     assert "TOOL" in replayed.stdout
     assert "FINAL" in replayed.stdout
+    assert "done: false -> true" in replayed.stdout
+    assert "n_fields=" not in replayed.stdout
 
 
 @pytest.mark.slow
