@@ -60,6 +60,7 @@ def retention_runner(tmp_path, monkeypatch):
             serving(tmp_path / "node", now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
             AsyncStatehouse(node.address) as client,
         ):
+            monkeypatch.setenv("STATEHOUSE_URL", node.address)  # For `statehousectl`.
             await scenario(client, partial(trim, client))
 
     return lambda scenario: run(partial(serve, scenario))

@@ -1,9 +1,15 @@
 """The audit commands show what changed in values of a realistic size, and what was read."""
 
+import asyncio
 import json
 
 import pytest
+from langgraph.graph import MessagesState, StateGraph
 from statehouse._session.session import Session
+from statehouse._wire import decode
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from tests.frameworks.expiry_support import retention_runner
 
 ORDER = {f"field{number}": f"value {number}" for number in range(39)}
 START = '{"field0":"value 0","field1":"value 1",'
@@ -47,6 +53,59 @@ def test_an_erased_or_deleted_predecessor_is_not_compared(ctl, client, order, co
     text = ctl(*command).out
     assert text.count(START) == text.count("(erased)") == 2
     assert "paid" not in text
+
+
+@pytest.fixture
+def keys_with_before(monkeypatch):
+    """The key of each operation whose previous value the client receives."""
+    keys, add_context = [], decode.add_context
+
+    def record(event, *arguments, **options):
+        add_context(event, *arguments, **options)
+        keys.extend(op.key for op in event.operations if op.before and op.before.exists)
+
+    monkeypatch.setattr(decode, "add_context", record)
+    return keys
+
+
+@pytest.mark.parametrize("command", ["replay", "tail"])
+def test_a_thread_reads_only_the_previous_values_that_it_shows(
+    ctl, client, order, keys_with_before, command
+):
+    builder = StateGraph(MessagesState).add_node("model", lambda _: {"messages": [("ai", "Hi")]})
+    graph = builder.set_entry_point("model").compile(checkpointer=StatehouseSaver(client))
+    graph.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": "shop"}})
+    client.fork("shop", "trial")
+    for agent in ("shop", "trial"):
+        keys_with_before.clear()
+        text = ctl(command, agent).out
+        assert "assistant: Hi" in text
+        assert 'status: "paid" -> "shipped"' in text
+        assert set(keys_with_before) == {"order"}
+
+
+@pytest.mark.parametrize("attributes", [{"team": "sales"}, {"framework": "chat"}])
+def test_a_trimmed_predecessor_is_not_compared(ctl, tmp_path, monkeypatch, attributes):
+    async def scenario(client, trim):
+        await client.set_attributes("shop", attributes)
+        for status in ("placed", "paid", "packed"):
+            await client.put("shop", "order", ORDER | {"status": status})
+        await trim()
+        await client.put("shop", "order", ORDER | {"status": "shipped"})
+        result = await asyncio.to_thread(ctl, "replay", "shop")
+        assert START in result.lines[-2]
+        assert result.lines[-1].endswith('status: "packed" -> "shipped"')
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
+
+
+def test_inspect_reads_only_the_previous_values_that_it_shows(ctl, client, keys_with_before):
+    for number in range(8):
+        client.put("shop", "order", ORDER | {"step": number})
+    lines = ctl("inspect", "shop").lines
+    assert "Events: 8" in lines
+    assert lines[-1].endswith("step: 6 -> 7")
+    assert len(keys_with_before) == 5
 
 
 def test_json_and_the_v1_helper_keep_their_format(ctl, client, order):
