@@ -75,13 +75,13 @@ jobs:
       - run: scripts/tools/check_typescript
 
   # The full set of .ci/run; the matrices above replace its parts typescript and versions.
-  # The chaos tests need root for network namespaces.
+  # The chaos and deployment tests need root for their namespaces.
   ci:
     name: ${{ matrix.part }}
     strategy:
       fail-fast: false
       matrix:
-        part: [tests, frameworks console, checks wheels]
+        part: [tests, frameworks console, checks wheels, deploy]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -97,3 +97,8 @@ jobs:
       - run: >-
           sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)"
           .ci/run --full ${{ matrix.part }}
+      - if: failure() && matrix.part == 'deploy'
+        uses: actions/upload-artifact@v4
+        with:
+          name: deploy-logs
+          path: build/deploy/logs

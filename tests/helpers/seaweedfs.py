@@ -1,4 +1,4 @@
-"""Runs SeaweedFS, an S3-compatible server, on loopback."""
+"""Runs SeaweedFS, an S3-compatible server, on loopback or inside a private network namespace."""
 
 import json
 import secrets
@@ -28,7 +28,7 @@ def _bound_hosts(pid):
 
 
 @contextmanager
-def seaweedfs(directory):
+def seaweedfs(directory, host="127.0.0.1"):
     """Yield the environment variables with which a client reaches the bucket."""
     skip_if("" if shutil.which("weed") else "SeaweedFS is not installed")
     key, secret = f"KEY{secrets.token_hex(8)}", secrets.token_hex(16)
@@ -50,12 +50,12 @@ def seaweedfs(directory):
         *("weed", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
         *("-master.telemetry=false", "-master.raftHashicorp", "-master.electionTimeout=1s"),
         *("-master.volumeSizeLimitMB=256", "-volume.max=16", "-volume.minFreeSpace=0"),
-        *("-s3", "-s3.config=s3.json", "-s3.ip.bind=127.0.0.1", "-s3.port.iceberg=0"),
+        *("-s3", "-s3.config=s3.json", f"-s3.ip.bind={host}", "-s3.port.iceberg=0"),
         *("-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"),
         *(f"{flag}={base + number}" for number, flag in enumerate(flags)),
     ]
     environment = {
-        "AWS_ENDPOINT": f"http://127.0.0.1:{base}",
+        "AWS_ENDPOINT": f"http://{host}:{base}",
         "AWS_ACCESS_KEY_ID": key,
         "AWS_SECRET_ACCESS_KEY": secret,
     }
@@ -82,7 +82,7 @@ def seaweedfs(directory):
     ):
         try:
             eventually(is_writable, description="SeaweedFS to accept writes")
-            assert _bound_hosts(server.pid) <= {"127.0.0.1", "::ffff:127.0.0.1"}
+            assert _bound_hosts(server.pid) <= {"127.0.0.1", "::ffff:127.0.0.1", host}
             yield environment
         finally:
             server.kill()

@@ -1,4 +1,4 @@
-"""Properties of the Compose and Kubernetes files that test_procedures.py cannot observe."""
+"""Properties of the Compose and Kubernetes files that can be checked without running them."""
 
 import re
 from dataclasses import fields
@@ -71,3 +71,7 @@ def test_compose_publishes_only_on_loopback():
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
     hosts = {port.split(":")[0] for service in services for port in service.get("ports", ())}
     assert hosts == {"127.0.0.1"}
+
+
+def test_no_volume_ties_the_backups_to_a_host():
+    assert not find_all("claimName|hostPath", "kubernetes-backup.yaml", "kubernetes-erasures.yaml")

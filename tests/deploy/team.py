@@ -1,12 +1,8 @@
-"""The users of the production guide: an application, an HTTP client and two people.
-
-Runs the method of `Team` that each line of standard input names, and then prints "ok".
-"""
+"""The users of the production guide: an application, an HTTP client and two people."""
 
 import http.client
 import itertools
 import ssl
-import sys
 import threading
 import tomllib
 from contextlib import closing, suppress
@@ -14,12 +10,11 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from statehouse import Statehouse
-from tests.helpers.corruption import corrupt_largest_table
 from tests.helpers.gateway import Gateway, put
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
-from tests.unit.deploy.stand_ins.sandbox import VOLUMES, WAIT_S
 
+WAIT_S = 120.0
 PAUSE_S = 0.2
 CONSOLE = "https://web:8601"
 
@@ -113,9 +108,6 @@ class Team:
         (event,) = self._client.replay("notes")
         assert (event.user, event.metadata.actor) == ("ada", "ada")
 
-    def corrupts_n2(self) -> None:
-        corrupt_largest_table(VOLUMES / "n2-data/data")
-
     def stops(self) -> None:
         self._stop.set()
         self._writers.stop()
@@ -131,22 +123,10 @@ class Team:
         wait_for(lambda: self._gateway.request("state/get", read).status == 200, "the gateway")
         self._browse()
 
-    def is_monitored(self) -> None:
+    def is_monitored(self, logs: str) -> None:
         for port, server in ((9465, "gateway"), (9466, "console")):
             metrics = Gateway(f"http://web:{port}").request("/metrics").body.decode()
             assert f'server="{server}",status="200"' in metrics
-        logs = "".join(log.read_text() for log in VOLUMES.parent.glob("web-*.log"))
         for user in ("bot", "ada", "ben"):
             assert f'"user": "{user}"' in logs
             assert token_of(user) not in logs
-
-
-def main() -> None:
-    team = Team()
-    for line in sys.stdin:
-        getattr(team, line.strip())()
-        print("ok", flush=True)
-
-
-if __name__ == "__main__":
-    main()
