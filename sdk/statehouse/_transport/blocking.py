@@ -12,8 +12,11 @@ from statehouse_proto.services import Method
 from statehouse._transport import forked_process, framing, signal_safety
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.blocking_stream import Stream
+from statehouse._transport.blocking_timers import Timers
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.fast_path.blocking import BlockingDialer
+from statehouse._transport.idle_timeouts import Timer
+from statehouse.config import Credentials
 
 _CLOSE_WAIT_S_MAX: Final = 5.0
 """If a signal handler calls `close`, the code that it interrupted may hold a lock that it needs."""
@@ -71,26 +74,15 @@ class _NodeChannel(NodeChannel):
         self.grpc_channel.close()
 
 
-class _Timer:
-    """Like `threading.Timer`, but a signal handler may interrupt its start and `cancel`."""
-
-    def __init__(self, delay_s: float, callback: Callable[[], None]) -> None:
-        self._cancelled = signal_safety.Flag()
-        signal_safety.start_thread(partial(self._run, delay_s, callback), "statehouse-timer")
-
-    def _run(self, delay_s: float, callback: Callable[[], None]) -> None:
-        if not self._cancelled.wait(delay_s):
-            callback()
-
-    def cancel(self) -> None:
-        self._cancelled.set()
-
-
 class Transport(ChannelPool[_NodeChannel]):
     """The channels of one client; thread-safe. Its coroutines never suspend."""
 
     client = "Statehouse"
     """The name of the client class, for error messages."""
+
+    def __init__(self, credentials: Credentials | None, *, fast_path: bool = True) -> None:
+        super().__init__(credentials, fast_path=fast_path)
+        self._timers = Timers()
 
     def channel(self, address: str) -> _NodeChannel:
         return self._channels.get(address) or signal_safety.call(partial(super().channel, address))
@@ -106,8 +98,8 @@ class Transport(ChannelPool[_NodeChannel]):
     async def read(self, call: Stream) -> Any:
         return call.read()
 
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> _Timer:
-        return _Timer(delay_s, callback)
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        return self._timers.call_later(delay_s, callback)
 
     async def sleep(self, wait_s: float) -> None:
         time.sleep(wait_s)
@@ -119,6 +111,7 @@ class Transport(ChannelPool[_NodeChannel]):
         closed = signal_safety.Flag()
 
         def close_channels() -> None:
+            self._timers.cancel_all()
             for channel in self.take_all():
                 channel.close()
             forked_process.closed(self)

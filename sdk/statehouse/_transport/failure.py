@@ -28,7 +28,7 @@ class FailedAttempt(Exception):
     """Whether a connection was established. If not, nothing was sent."""
     timed_out: bool = False
     broken: bool = False
-    """Whether the connection failed."""
+    """Whether the connection failed, or the node was silent when a working one would not be."""
     leader_address: str = ""
     leader_term: int = 0
     needs_new_op_id: bool = False

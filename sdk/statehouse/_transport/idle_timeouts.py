@@ -5,10 +5,15 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-_OVERDUE_FACTOR: Final = 1.6
-"""A message is overdue after this many of the intervals that its node has announced."""
+from statehouse._shared.deadline import LATENESS_S
+
+_OVERDUE_AFTER_S: Final = 3.0
+"""A message is overdue this long after the interval that its node has announced."""
+_STALL_GRACE_S: Final = 1.0
+"""The time to receive a message that arrived while the client's own event loop was blocked."""
 _CHECK_INTERVAL_S_MAX: Final = 8.0
-"""An announcement may shorten the timeout to this, after the next check has been scheduled."""
+"""The shortest timeout that a node's announcement leads to. Checking this often means that a check
+never has to be moved forward."""
 
 
 class IdleTimeouts(NamedTuple):
@@ -44,6 +49,7 @@ class IdleTimer:
         self._call_later = call_later
         self._cancel_call = cancel_call
         self._is_stopped = False
+        self._has_had_grace = False
         self._deadline_s = time.monotonic() + limits.first_s
         delay_s = min(limits.first_s, limits.later_s, _CHECK_INTERVAL_S_MAX)
         self._timer = call_later(delay_s, self._check)
@@ -56,11 +62,12 @@ class IdleTimer:
 
     def expect_every(self, interval_s: float) -> None:
         """Record that the node has announced a message at this interval."""
-        self._later_s = min(self._limits.later_s, _OVERDUE_FACTOR * interval_s)
+        self._later_s = min(self._limits.later_s, interval_s + _OVERDUE_AFTER_S)
 
     def pause(self) -> None:
         """Record that a message has arrived."""
         self._deadline_s = math.inf
+        self._has_had_grace = False
 
     def resume(self) -> None:
         """Record that the next read begins."""
@@ -72,6 +79,10 @@ class IdleTimer:
 
     def _check(self) -> None:
         remaining_s = self._deadline_s - time.monotonic()
+        was_client_stalled = remaining_s < -LATENESS_S
+        if was_client_stalled and not self._has_had_grace:
+            self._has_had_grace = True
+            remaining_s = _STALL_GRACE_S
         if remaining_s <= 0:
             self.has_expired = True
             self._cancel_call()
