@@ -120,6 +120,7 @@ class WatchHub:
         """
         feed = self._feed_of(replace(scope, follows=True), min(through, applied))
         watcher = _Watcher(feed, through, stale, self._pacer.now_s())
+        announced_s = self._interval_s()
         self._add(watcher, progress_notify=progress_notify)
         try:
             while True:
@@ -136,11 +137,15 @@ class WatchHub:
                     self._advance(feed)
                     watcher.through = max(watcher.through, feed.through)
                     watcher.taken_at_s = self._pacer.now_s()
+                    announced_s = self._interval_s()
                     yield self.progress_report(watcher.through)
                 else:
                     self._advance(feed)
                     message, watcher.through = feed.message_after(watcher.through)
                     watcher.taken_at_s = self._pacer.now_s()
+                    # Watchers share the message, so it is copied only if the interval has grown.
+                    if self._interval_s() > announced_s:
+                        message, announced_s = self.with_interval(message), self._interval_s()
                     yield message
                 watcher.sent_at_s = self._pacer.now_s()
                 self._watchers[watcher] = self._watchers.pop(watcher)
@@ -153,8 +158,15 @@ class WatchHub:
 
     def with_interval(self, response: bytes) -> bytes:
         """Make an encoded ReplayResponse tell its watcher how often to expect a message."""
-        round_s = min(len(self._watchers) / _IDLE_REPORTS_PER_SECOND, _PROGRESS_INTERVAL_S_MAX)
-        return with_progress_interval(response, max(PROGRESS_INTERVAL_S, round_s))
+        return with_progress_interval(response, self._interval_s())
+
+    def _interval_s(self) -> float:
+        """The longest wait for a progress report, to the nearest second.
+
+        After an event for all watchers, their reports become due together, and are sent in turn.
+        """
+        queued_s = round(len(self._watchers) / _IDLE_REPORTS_PER_SECOND)
+        return PROGRESS_INTERVAL_S + min(queued_s, _PROGRESS_INTERVAL_S_MAX)
 
     def _feed_of(self, scope: EventScope, through: int) -> _Feed:
         """Return the scope's feed. A new one starts after `through`."""

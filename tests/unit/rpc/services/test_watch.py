@@ -319,9 +319,11 @@ def test_a_watch_announces_a_longer_interval_if_there_are_many(tmp_path, monkeyp
             first = node.stream("state", "Replay", namespace="ns", follow=True)
             assert (await first.read()).progress_interval_ms == 5000
             await node.commit(("a", "k", "1"))
-            await read_through(first, 1)
+            # An event announces it too, because a busy watch gets no progress reports.
+            event = await first.read()
+            assert (len(event.events), event.progress_interval_ms) == (1, 18_000)
             second = node.stream("state", "Replay", namespace="ns", agent_id="new", follow=True)
-            assert (await second.read()).progress_interval_ms == 13_000
+            assert (await second.read()).progress_interval_ms == 18_000
             first.cancel()
             second.cancel()
 
