@@ -19,6 +19,7 @@ from statehouse.integrations.langgraph._format.layout import CHANNELS
 from statehouse.integrations.langgraph._saver import branching, erasure
 
 from statehouse import AsyncStatehouse, TooLargeError
+from tests.frameworks.expiry_support import config_of, retention_runner
 from tests.frameworks.langgraph_support import THREAD
 from tests.frameworks.official_databases import Target
 
@@ -204,8 +205,16 @@ def test_checkpoints_are_read_without_the_snapshot_of_an_ancestor(
     assert [len(listing), len(export), len(import_)] == [1, 2, 1]
 
 
-async def test_a_run_does_not_reuse_a_snapshot_that_pruning_erases(statehouse, monkeypatch):
+@both_kinds
+@pytest.mark.parametrize("pruner", ["current", "0.8.0"])
+async def test_a_run_does_not_reuse_chunks_that_pruning_erases(
+    statehouse, monkeypatch, kind, pruner
+):
     rewrite_rows = erasure._rewrite_rows
+    if pruner == "0.8.0":  # It deleted the chunks without the key that names the newest checkpoint.
+        monkeypatch.setattr(erasure, "_newest_of", lambda _: "unrelated")
+    # As if the list were too large to be stored again.
+    monkeypatch.setattr(branching, "UPLOAD_BYTES_MAX", 0)
 
     async def during_a_run(*arguments):
         run = graph.astream({"log": pages([2])}, THREAD, stream_mode="updates", durability="sync")
@@ -217,14 +226,51 @@ async def test_a_run_does_not_reuse_a_snapshot_that_pruning_erases(statehouse, m
     def write(state):
         return {"log": pages([len(state["log"])])}
 
-    builder = StateGraph(Deltas).add_sequence([("wait", lambda _: None), write])
+    builder = StateGraph(kind).add_sequence([("wait", lambda _: None), write])
     async with AsyncStatehouse() as client:
         graph = builder.add_edge(START, "wait").compile(checkpointer=StatehouseSaver(client))
         await graph.ainvoke({"log": pages([0])}, THREAD)
-        await graph_of(Deltas, graph.checkpointer).ainvoke({}, THREAD)
+        await graph_of(kind, graph.checkpointer).ainvoke({}, THREAD)
         monkeypatch.setattr(erasure, "_rewrite_rows", during_a_run)
         await StatehouseSaver(client, erase_on_delete=True).aprune(["t"])
         assert (await graph.aget_state(THREAD)).values["log"] == pages(range(4))
+
+
+@both_kinds
+def test_retention_keeps_the_chunks_that_are_reused(tmp_path, monkeypatch, kind):
+    async def scenario(client, trim):
+        saver = StatehouseSaver(client)
+        graph = graph_of(kind, saver)
+
+        async def turns(numbers, config):
+            for page in pages(numbers):
+                await graph.ainvoke({"log": [page]}, config)
+
+        async def log_of(thread):
+            uncached = graph_of(kind, StatehouseSaver(client))
+            return (await uncached.aget_state(config_of(thread))).values["log"]
+
+        for config in map(config_of, ["branch", "rollback", "original"]):
+            await turns(range(4), config)
+            earlier = (await graph.aget_state(config)).config
+            # The abandoned branch keeps the beginning of the value, and replaces its end.
+            await graph.ainvoke({"log": Overwrite(pages([0, 1, 12, 13]))}, config)
+            await turns([14], config)
+            await turns([4], earlier)
+        await turns([15, 16], config_of("rollback", run_id="unwanted"))
+        await saver.adelete_for_runs(["unwanted"])
+        for copy in ("fork", "pruned fork"):
+            await saver.acopy_thread("original", copy)
+        await graph.ainvoke({"log": Overwrite(pages([20]))}, config_of("original"))
+        await StatehouseSaver(client, erase_on_delete=True).aprune(["pruned fork"])
+
+        await trim()
+        assert await log_of("original") == pages([20])
+        for thread in ("branch", "rollback", "fork", "pruned fork"):
+            await turns([5, 6], config_of(thread))
+            assert await log_of(thread) == pages(range(7)), thread
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
 
 
 def test_erasure_removes_the_part_of_a_snapshot_that_only_an_abandoned_branch_has(statehouse):

@@ -38,7 +38,8 @@ async def read_reusable(
     newest, *results = await client.read(Get(graph.thread, graph.newest), *scans)
     total_bytes = sum(len(value.data) for value in values.values())
     if not newest.exists and total_bytes < UPLOAD_BYTES_MAX // 2:
-        # The chunks may be about to be erased, so do without them where that is surely possible.
+        # An erasing `prune` deletes that key first, and the chunks next. So values that easily fit
+        # in one transaction are stored again.
         return {}, []
     layouts, all_rows = {}, list[Any]()
     for name, found in zip(names, results, strict=True):

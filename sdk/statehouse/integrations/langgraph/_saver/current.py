@@ -58,14 +58,15 @@ async def seeds_of(
     for name, record in walk.seeds.items():
         at = walk.restored_at.get(name, record.commit_ts)
         rows = present = await channel_rows(client, graph, record, name, None)
+        is_replaced = not all(row.exists and row.commit_ts <= at for row in present)
         with suppress(LostValueError):
-            if not all(row.exists and row.commit_ts <= at for row in present):
+            if is_replaced:
                 rows = await channel_rows(client, graph, record, name, at, by_key(present))
             ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
             kept = _count_equal(rows, present)
             seeds.current += present[:kept]
             seeds.chunks |= {row.key: row.value for row in rows[kept:]}
-            if rows is not present:
+            if is_replaced:
                 seeds.restored.add(name)
     return seeds
 

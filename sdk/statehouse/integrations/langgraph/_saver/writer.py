@@ -10,7 +10,12 @@ from statehouse._bridge import location_of, write_encoded
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.fence import Fences
-from statehouse.integrations.langgraph._format.chunks import LOST_VALUE, Layout, split
+from statehouse.integrations.langgraph._format.chunks import (
+    LOST_VALUE,
+    Layout,
+    is_delta_snapshot,
+    split,
+)
 from statehouse.integrations.langgraph._format.layout import (
     LARGE_METADATA,
     OWNERSHIP,
@@ -178,6 +183,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     unseeded = set() if is_linear else new.deltas.difference(values, new.lost)
     seeds = await current.seeds_of(client, graph, checkpoint_id, new.parent_id, unseeded)
     chunks |= seeds.chunks
+    retained = _last_snapshots(new, state, seeds) | channels
     entries = [append.entries for append in appends if append.entries]
     records = pack_records(entries)
 
@@ -195,6 +201,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         tx.link(thread, graph.checkpoint(new.parent_id))
     if state is not None:
         tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
+        for key in sorted(_guarded_chunks(graph, retained, new.deltas).difference(chunks)):
+            tx.require(thread, key, unchanged_since=state.current_at)
     for key, version in write.versions.items():
         tx.require(thread, key, version=version)
     for row in (*reused, *seeds.current):
@@ -220,7 +228,6 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         tx.create(thread, key, result)
 
     # Delete the chunks that are no longer used.
-    retained = _last_snapshots(new, state, seeds) | channels
     referenced = keys_of(graph, retained)
     orphaned = _orphaned_keys(graph, state, referenced)
     for key in orphaned[:DELETES_MAX]:
@@ -256,6 +263,22 @@ def _last_snapshots(
         if name in seeds.restored or name not in snapshots:
             snapshots[name] = None, layout
     return snapshots
+
+
+def _guarded_chunks(graph: GraphKeys, channels: StoredChannels, deltas: set[str]) -> set[str]:
+    """Return the chunks that show whether an erasing `prune` of 0.8.0 has deleted a value.
+
+    That prune deletes `GraphKeys.newest`, and then the chunks, oldest first. It expects a run that
+    commits in between to store everything again, but snapshots and large values reuse their chunks.
+    A value's oldest chunk is its first, or its second if `split` took the header out of the first.
+    """
+    keys = set[str]()
+    for name, (_, layout) in channels.items():
+        is_snapshot = name in deltas or is_delta_snapshot(layout.kind, layout.header)
+        size_bytes = len(layout.header) + sum(chunk.size_bytes for chunk in layout.chunks)
+        if is_snapshot or size_bytes >= branching.REUSED_BYTES_MIN:
+            keys.update(layout.keys(graph.channel(name))[:2])
+    return keys
 
 
 def value_versions(record: Mapping[str, Any]) -> frozenset[tuple[str, Any]]:
