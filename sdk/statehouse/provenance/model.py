@@ -382,7 +382,8 @@ class LikelySource(Model):
         latest_answer: The latest one. After a fix, a new trace should show no later one.
         may_be_memory: Whether the real source may be a memory. It is True if every one of the
             threads either read a memory that no person has checked, or may have read a memory with
-            the text without that read being recorded.
+            the text without that read being recorded. If the source is connected, only the threads
+            that connect it count.
         is_connected: Whether a recorded read or a verdict leads to one of its threads. If not, it
             may have the words for an unrelated reason, such as an order's price.
         call: For a tool, the call that returned `first_seen`, if that is stored.

@@ -205,6 +205,14 @@ def test_a_memory_that_is_read_before_the_run_is_not_ruled_out(app, client):
     assert trace(client, WORDS, thread="ada").likely_sources[0].may_be_memory
 
 
+def test_a_bystander_with_the_same_words_does_not_rule_out_a_reworded_memory(app, client):
+    app.put("faq/refunds", REWORDED)
+    app.turn("ada", read=["faq/refunds"], say=WRONG)
+    app.turn("dan", say=HONEST)
+    (source,) = trace(client, WORDS, thread="ada").likely_sources
+    assert "check the memories first" in source.notice
+
+
 def test_a_confirmed_wording_is_found_within_a_longer_sentence(app, client):
     longer = "Sorry Ben, you will wait about three months for it."
     app.turn("ada", say=f"{WRONG} Bye.")

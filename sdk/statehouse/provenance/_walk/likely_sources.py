@@ -192,7 +192,10 @@ class LikelySources:
         dated = [answer for answer in answers if answer.time] or answers
 
         entries = list(group.entries.values())
-        may_be_memory = all(entry.may_be_memory for entry in entries)
+        connected = [entry for entry in entries if entry.turn in self._spread.reached]
+        # A thread that only the search found may have the words in a true sentence. It cannot rule
+        # out the memories that the traced answer read.
+        may_be_memory = all(entry.may_be_memory for entry in connected or entries)
         if group.kind == "prompt":
             entries = [entry for entry in entries if entry.mention.message.role == "system"]
         first_seen = call = None
@@ -209,7 +212,7 @@ class LikelySources:
             first_answer=dated[0] if dated else None,
             latest_answer=dated[-1] if dated else None,
             may_be_memory=may_be_memory,
-            is_connected=any(item.turn in self._spread.reached for item in group.entries.values()),
+            is_connected=bool(connected),
         )
 
     def _unexplained_answers(
