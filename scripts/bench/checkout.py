@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.7.0"
-RELEASE_COMMIT: Final = "a656d80e"
+RELEASE: Final = "0.8.0"
+RELEASE_COMMIT: Final = "0947f436"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:

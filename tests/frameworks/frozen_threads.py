@@ -23,13 +23,14 @@ from statehouse.integrations.mcp_server.memory import Memory
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks import conversation_data as data
-from tests.frameworks import session_data
+from tests.frameworks import session_data, upgrade_run
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
 MEMORIES = ("memories", "ada")
 LONG_NAME = "a long name " * 100
 LARGE_MESSAGE = "a pasted document " * 70_000
+NOTES = upgrade_run.CALLS_PER_SNAPSHOT + 3
 CHAT = [
     {"role": "user", "content": [{"text": "parcel is lost"}, {"image": {"bytes": b"\x89PNG"}}]},
     {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "pay", "input": {}}]},
@@ -88,6 +89,12 @@ def write_langgraph(client):
     store.put(MEMORIES, LONG_NAME, {"text": "allergic to peanuts"})
     config = data.config("remembering") | {"metadata": {"user_id": "ada"}, "tags": ["support"]}
     memory_graph(client).invoke({"messages": ["any pets?"]}, config)
+
+
+def write_deep_agent(client):
+    """Its thread has snapshots of the messages and of the files, and some writes after them."""
+    agent = upgrade_run.build(client, lambda written: written == NOTES)
+    agent.invoke(upgrade_run.TASK, upgrade_run.config_of("ada"))
 
 
 def write_chat(client):
@@ -152,6 +159,7 @@ def write(url, now):
     for namespace, writer in (
         ("chat", write_chat),
         ("langgraph", write_langgraph),
+        ("deepagents", write_deep_agent),
         ("retained", write_retained),  # features.py gives this namespace a retention rule.
         ("anthropic_memory", write_memory_tool),
     ):

@@ -33,7 +33,7 @@ from tests.compat import frozen
 from tests.frameworks import conversation_data as data
 from tests.frameworks import frozen_support as support
 from tests.frameworks import frozen_threads as threads
-from tests.frameworks import session_data
+from tests.frameworks import session_data, upgrade_run
 from tests.frameworks.official_databases import Target
 
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
@@ -113,6 +113,16 @@ def test_langgraph_store_keeps_its_items_and_their_provenance(langgraph):
     assert found.agent_id == "remembering"
     state = threads.memory_graph(langgraph).invoke({"messages": ["?"]}, data.config("remembering"))
     assert texts(state) == ["any pets?", "walks her dog", "?", "walks her dog"]
+
+
+@pytest.mark.parametrize("url", frozen.releases_since("0.9.0"), indirect=True)
+def test_a_deep_agent_continues_with_its_files(url):
+    count = threads.NOTES + 1
+    with Statehouse(url, "deepagents") as client:
+        agent = upgrade_run.build(client, lambda written: written == count)
+        state = agent.invoke(upgrade_run.TASK, upgrade_run.config_of("ada"))
+    assert f"I have written {threads.NOTES} notes." in texts(state)
+    assert upgrade_run.contents(state)["files"] == upgrade_run.notes(count)
 
 
 def test_chat(url):

@@ -23,7 +23,7 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from scripts.bench import checkout
 from statehouse import StaleOwnerError, Statehouse, StatehouseError, ThreadDeletedError, __version__
-from tests.frameworks import upgrade_bot
+from tests.frameworks import upgrade_bot, upgrade_run
 from tests.helpers import members
 from tests.helpers.embedded import is_open
 from tests.helpers.markers import random_letters
@@ -89,10 +89,10 @@ class Bots:
         self._processes = []
         self._outputs = []
 
-    def start(self, release, url, *customers):
+    def start(self, release, url, *customers, program=upgrade_bot):
         """Start a bot, and wait until it has talked with each customer."""
         output = self._directory / f"bot-{len(self._outputs)}.jsonl"
-        command = [sys.executable, "-P", upgrade_bot.__file__, str(url), *customers]
+        command = [sys.executable, "-P", program.__file__, str(url), *customers]
         with output.open("w") as file:
             process = subprocess.Popen(
                 command, env=release.environment, stdin=subprocess.PIPE, stdout=file
@@ -396,6 +396,46 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     with restored(tmp_path / "restored", backup, "--erased", erasures) as copy:
         check_turns(copy, "idle", bots.turns_of("idle"))
         assert not any(page.matches for page in copy.find_text(forgotten, history=True))
+
+
+def test_a_cluster_is_upgraded_and_rolled_back_during_a_long_run(old, mixed, bots):
+    def pass_a_snapshot():
+        goal = bots.turns_of("ada")[-1]["written"] + upgrade_run.CALLS_PER_SNAPSHOT
+        while bots.turns_of("ada")[-1]["written"] <= goal:
+            bots.wait_for_turns()
+
+    def install_everywhere(release):
+        for number in (1, 2, 3):
+            mixed.install(release, number)
+        mixed.wait_until_healthy(release)
+
+    def finish_the_run():
+        bots.stop()
+        *_, last_call, result = bots.turns_of("ada")
+        stored = upgrade_run.build(mixed.client).get_state(upgrade_run.config_of("ada"))
+        assert upgrade_run.contents(stored.values) == result["state"]
+        assert result["state"]["files"] == upgrade_run.notes(last_call["written"])
+        return last_call["written"]
+
+    def continue_with(release):
+        written = finish_the_run()
+        lines = len(bots.turns_of("ada"))
+        bots.start(release, mixed.url, "ada", program=upgrade_run)
+        assert bots.turns_of("ada")[lines]["written"] == written
+        pass_a_snapshot()
+
+    bots.start(old, mixed.url, "ada", program=upgrade_run)
+    pass_a_snapshot()
+    install_everywhere(NEW)
+    continue_with(NEW)
+    assert "run-ada" in NEW.statehousectl(mixed.url, "threads", "--search", "Finding 7.")
+
+    # Going back starts with the clients.
+    continue_with(old)
+    install_everywhere(old)
+    finish_the_run()
+    assert "run-ada" in old.statehousectl(mixed.url, "threads", "--search", "Finding 70.")
+    mixed.check_replicas()
 
 
 def test_an_embedded_directory_is_upgraded(old, bots, tmp_path):
