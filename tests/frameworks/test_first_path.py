@@ -109,8 +109,9 @@ def test_the_langgraph_and_console_pages(tmp_path, monkeypatch, capsys):
             console.terminate()
 
 
-def test_the_readme_shows_a_copy_and_keeps_it_current(postgres_database, tmp_path, monkeypatch):
-    (block,) = [snippet for snippet in snippets("../README.md") if "./copy" in snippet.code]
+def test_the_guide_shows_a_copy_and_keeps_it_current(postgres_database, tmp_path, monkeypatch):
+    page = snippets("integrations/importing.md")
+    (block,) = [snippet for snippet in page if "./copy" in snippet.code]
     read_only = f"'{postgres_database}&options=-cdefault_transaction_read_only%3Don'"
     code = block.code.replace("postgresql://me@host/agents", read_only)
     copy, show = map(shlex.split, code.replace("--open", "--listen 127.0.0.1:0").splitlines())
