@@ -34,8 +34,11 @@ def notes(count):
 class Model(BaseChatModel):
     """Writes the next note, unless `is_done` accepts the number of those that are written."""
 
-    _llm_type = "script"
     is_done: Callable[[int], bool]
+
+    @property
+    def _llm_type(self):
+        return "script"
 
     def bind_tools(self, tools, **options):
         return self
