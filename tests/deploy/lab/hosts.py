@@ -3,12 +3,15 @@
 systemd-nspawn makes /proc/sys read-only, except for the settings of the host's own network.
 """
 
+import shutil
 import subprocess
 from pathlib import Path
 
 from tests.chaos.sandbox import command
 from tests.deploy.lab import programs, sandbox
 from tests.deploy.lab.shell import wait_for
+
+_CONTAINER_PROGRAMS = ("docker", "containerd", "kubelet")
 
 
 class Host:
@@ -55,12 +58,15 @@ class Host:
         sandbox.write(self.root / path.lstrip("/"), text)
 
     def power_off(self) -> None:
-        """Keep the host's logs, and then end all of its processes without warning."""
+        """Keep the host's logs, end all of its processes without warning, and destroy its disk."""
         try:
             logs = self.run("journalctl; tail -n 200 /var/log/pods/*/*/*.log || true")
             (sandbox.LOGS / f"{self.name}.journal").write_text(logs)
         finally:
             sandbox.remove_cgroup(self._cgroup)
+        command("umount", "--lazy", str(self.root))
+        for directory in ("changes", *_CONTAINER_PROGRAMS):
+            shutil.rmtree(self._disk / directory)
 
     def _create_disk(self) -> None:
         changes, work = self._disk / "changes", self._disk / "work"
@@ -92,7 +98,7 @@ class Host:
             f"--bind-ro={programs.KUBERNETES}:/opt/kubernetes",
         ]
         # Containers have overlay file systems, which cannot be stored on another one.
-        for program in ("docker", "containerd", "kubelet"):
+        for program in _CONTAINER_PROGRAMS:
             (self._disk / program).mkdir()
             arguments.append(f"--bind={self._disk / program}:/var/lib/{program}")
         return arguments

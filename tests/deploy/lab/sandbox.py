@@ -1,8 +1,8 @@
 """The lab: namespaces in which pytest, and all hosts that it boots, are apart from this machine.
 
 The lab's network is one bridge with no route out. Its mounts, processes and host name are its own,
-and the kernel removes them when its first process ends, even after a crash. Outside, there are only
-a temporary directory for the hosts' disks and one cgroup, which `run` removes.
+and the kernel removes them when its first process ends, even after a crash. That includes the
+hosts' disks, which are in memory. Outside, there is only one cgroup, which `run` removes.
 
 The tests take the place of the operator's machine. They have the address `OPERATOR`, and reach the
 hosts by name over SSH.
@@ -13,10 +13,11 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import psutil
 
 from tests.chaos.sandbox import ROOT, command
 from tests.deploy.lab import programs
@@ -30,10 +31,11 @@ ADDRESSES = {name: f"10.77.0.{number}" for number, name in enumerate(HOST_NAMES,
 FILES = Path(__file__).with_name("files")
 LOGS = programs.DIRECTORY / "logs"
 STATE = Path("/run/statehouse-lab")
-"""The temporary directory, as it is mounted inside the lab."""
+"""The lab's files. They are in memory, because deleting so many from a disk takes minutes."""
 HOST_FILES = STATE / "host-files"
 """What every host has on top of `programs.HOST_ROOT`."""
 
+_MEMORY_GB = 12
 _TOOLS = ("debootstrap", "git", "ip", "micromamba", "openssl", "setpriv", "ssh", "unshare", "weed")
 _UNSHARE = (
     *("unshare", "--net", "--mount", "--pid", "--cgroup", "--uts", "--ipc"),
@@ -49,6 +51,8 @@ def missing() -> str:
         return f"these programs are not installed: {', '.join(tools)}"
     if not programs.DEBIAN_KEYRING.exists():
         return "the package debian-archive-keyring is not installed"
+    if psutil.virtual_memory().available < _MEMORY_GB * 10**9:
+        return f"they need {_MEMORY_GB} GB of free memory"
     try:
         command(*_UNSHARE, "true")
         with _new_cgroup():
@@ -66,12 +70,9 @@ def run(arguments: list[str]) -> int:
     path = [Path(sys.executable).parent, programs.KUBERNETES / "bin", os.environ["PATH"]]
     # No other variable is passed on: it might name a proxy, or a real cluster or bucket.
     environment = {"PATH": ":".join(map(str, path)), "HOME": str(STATE), "LANG": "C.UTF-8"}
-    with (
-        tempfile.TemporaryDirectory(prefix="statehouse-lab-", dir="/var/tmp") as directory,
-        _new_cgroup() as cgroup,
-    ):
+    with _new_cgroup() as cgroup:
         enter = [*in_cgroup(cgroup), "setpriv", "--pdeathsig", "KILL", *_UNSHARE]
-        first_process = [sys.executable, "-m", __name__, directory, *arguments]
+        first_process = [sys.executable, "-m", __name__, *arguments]
         return subprocess.call([*enter, *first_process], cwd=ROOT, env=environment)
 
 
@@ -109,12 +110,12 @@ def _new_cgroup() -> Iterator[Path]:
         remove_cgroup(cgroup)
 
 
-def _mount_file_systems(directory: str) -> None:
+def _mount_file_systems() -> None:
     command("mount", "-t", "tmpfs", "-o", "mode=755", "none", "/run")
     command("mount", "-t", "sysfs", "none", "/sys")
     command("mount", "-t", "cgroup2", "none", "/sys/fs/cgroup")
     STATE.mkdir()
-    command("mount", "--bind", directory, str(STATE))
+    command("mount", "-t", "tmpfs", "-o", "mode=755,size=10g", "lab", str(STATE))
 
 
 def _create_network() -> None:
@@ -154,11 +155,11 @@ def _serve_wheels() -> None:
         subprocess.Popen(server, cwd=programs.WHEELS, stdout=log, stderr=log)
 
 
-def _main(directory: str, *arguments: str) -> int:
+def _main(*arguments: str) -> int:
     if os.getpid() != 1:
         raise RuntimeError("this process is not in a lab; run scripts/tools/check_deploy")
     os.umask(0o022)
-    _mount_file_systems(directory)
+    _mount_file_systems()
     _create_network()
     _configure_ssh()
     _copy_checkout()
