@@ -12,7 +12,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
-from langgraph.types import Send
+from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.console.picture import LANES_MAX, Picture
 from statehouse.conversations._threads.outlining import (
@@ -22,13 +22,16 @@ from statehouse.conversations._threads.outlining import (
 )
 from statehouse.conversations._threads.reading import read_for_display
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.models import Grant
 
 from statehouse import conversations
 from tests.frameworks import long_run
 from tests.frameworks.conversation_data import CHANNELS, config, state_of
+from tests.frameworks.expiry_support import retention_runner
 from tests.frameworks.importing_support import run as run_import
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.outlines import check_outline
+from tests.helpers.secure_cluster import SecureCluster
 
 USAGE = {"input_tokens": 990, "output_tokens": 10, "total_tokens": 1000}
 THREAD = config("t") | {"recursion_limit": 1000}
@@ -182,6 +185,58 @@ def test_pruning_leaves_lower_bounds_and_erasure_nothing(statehouse, saver):
     assert "Secret" in repr(memo)
     statehouse.erase("t", everything=True, reason="request")
     assert "Secret" not in repr(outline_of(statehouse, memo=memo).page) + repr(memo)
+
+
+def test_retention_leaves_the_total_or_a_lower_bound(tmp_path, monkeypatch):
+    subagent = StateGraph(MessagesState).add_edge(START, "draft").add_edge("draft", "ask")
+    subagent.add_node("draft", lambda _: {"messages": [response()]})
+    subagent.add_node("ask", lambda _: {"messages": [response(interrupt("Send it?"))]})
+
+    async def work(_):
+        await subagent.compile().ainvoke({"messages": ["Help."]})
+
+    async def scenario(client, trim):
+        builder = StateGraph(MessagesState).add_node("work", work).add_edge(START, "work")
+        graph, warm = builder.compile(StatehouseSaver(client)), OutlineMemo()
+        await graph.ainvoke({"messages": ["Work."]}, THREAD)
+        await read_outline(client, "t", (await client.head()).commit_ts, memo=warm)
+        await graph.ainvoke(Command(resume="Yes"), THREAD)
+        await trim()
+        at = (await client.head()).commit_ts
+        for memo in (warm, None):
+            totals = (await read_outline(client, "t", at, memo=memo)).totals
+            assert totals.tokens == 2000 or (totals.tokens < 2000 and totals.lacks_calls)
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
+
+
+@pytest.mark.slow
+def test_a_cached_outline_outlives_neither_a_permission_nor_an_erasure(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        graph = loop(25).compile(StatehouseSaver(admin))
+        for name in ("revoked", "erased", "hidden"):
+            graph.invoke({"messages": [f"Secret of {name}"]}, THREAD | config(name))
+        admin.fork("erased", "copy")
+        grants = [Grant.on(f"default/{name}", "read") for name in ("revoked", "copy")]
+        cluster.create_user("ada", *grants)
+        url, credentials = cluster.nodes[0].client_address, str(tmp_path / "certs/ada.toml")
+        with running_console(url, credentials=credentials) as address:
+            browser = Browser(address)
+
+            def secrets():
+                paths = ["/runs"]
+                for name in ("revoked", "copy", "hidden"):
+                    paths += [f"/runs?id={name}", f"/agent?id={name}"]
+                pages = "".join(browser.get(path).text for path in paths)
+                return set(re.findall(r"Secret of (\w+)", pages))
+
+            assert "25,000 tokens" in text_of(get(browser, "/agent?id=copy"))
+            assert secrets() == {"revoked", "erased"}
+            admin.auth.set_role("of-ada", grants[1:])
+            assert browser.get("/agent?id=revoked&n=3").status == 403
+            assert secrets() == {"erased"}
+            admin.erase("erased", everything=True, reason="request")
+            assert secrets() == set()
 
 
 def test_following_a_run_reads_only_what_is_new(statehouse, saver):
