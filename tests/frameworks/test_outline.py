@@ -1,5 +1,6 @@
 """An outline has the steps of the full decoder, and the tokens that the model reported."""
 
+import asyncio
 import html
 import json
 import re
@@ -270,6 +271,24 @@ def test_subagents_share_a_lane_unless_they_are_parallel(statehouse, saver):
     assert sum(bar.kind == "call" for bar in picture.bars()) == 18
 
 
+async def test_a_failure_is_not_hidden_by_the_siblings_that_it_cancelled(statehouse, saver, page):
+    async def work(number):
+        if number == 3:
+            raise ValueError("bad contract")
+        await asyncio.Event().wait()
+
+    graph = StateGraph(MessagesState).add_node("work", work)
+    graph.add_conditional_edges(START, lambda _: [Send("work", number) for number in range(30)])
+    with pytest.raises(ValueError, match="bad contract"):
+        await graph.compile(saver).ainvoke({"messages": ["Review."]}, THREAD)
+    outline = outline_of(statehouse)
+    assert any("CancelledError" in item.step.error for item in outline.steps)
+    (failure,) = outline.failures
+    assert "bad contract" in failure.step.error
+    assert selected_id(page("/agent?id=t")) == failure.step.id
+    assert "bad contract" in page("/runs?")
+
+
 def test_a_short_chat_has_no_picture(saver, page):
     for _ in range(4):
         loop(2).compile(saver).invoke({"messages": ["Hello."]}, THREAD)
@@ -323,6 +342,9 @@ def test_a_deep_agent_fails_in_a_subagent_and_then_waits(statehouse, saver, page
     for failure in outline.failures:
         shown = page(link_in(shown, "Next failure"))
         assert (selected_id(shown), selected_number(shown)) == (failure.step.id, failure.number)
+    writer = [item for item in outline.steps if item.changed_files][-1]
+    opened = page(f"/agent?id=t&file={writer.changed_files[0]}")
+    assert re.search(rf"Last changed by [\w ]+, in step {writer.number} ", text_of(opened))
 
 
 def test_subagents_that_were_not_stored_make_a_lower_bound(statehouse, saver):

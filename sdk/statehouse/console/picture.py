@@ -160,11 +160,8 @@ class Picture:
             self._pixels_per_token = min(
                 _HIGHEST_BAR / self.tokens_max, _ALL_BARS_HEIGHT / sum(peaks.values())
             )
-        marked_lanes = {
-            self.places[item.number].lane
-            for item in self._outline.steps
-            if item.changed_files or item.asks or item.has_failure
-        }
+        marked = [item for item in self._outline.steps if item.changed_files or item.asks]
+        marked_lanes = {self.places[item.number].lane for item in marked + self._outline.failures}
         for lane in range(max(peaks, default=0) + 1):
             height = max(round(peaks.get(lane, 0) * self._pixels_per_token), _BARS_HEIGHT_MIN)
             self.lanes.append(Lane(self.height, height))

@@ -32,9 +32,8 @@ async def variables(
 ) -> dict[str, Any]:
     """Return the template variables for a page of a thread that has this many commits."""
     page, outlines = transcript.conversation, context.console.outlines
-    path = (
-        "" if "" in paths else page.path
-    )  # A subagent's steps keep their numbers on its own page.
+    # A subagent's steps keep their numbers on its own page.
+    path = "" if "" in paths else page.path
     has_long_turn = _may_have_long_turn(transcript)
     is_long = has_long_turn or commits >= LONG_CHAT_COMMITS
     waits, outline = bool(context.text("count")), None
@@ -53,18 +52,25 @@ async def variables(
 
 
 def _may_have_long_turn(transcript: Transcript) -> bool:
-    """A turn lasts from one input to the next, through any approvals and retries."""
+    """Return whether a page has a long turn, or only a part of one whose length is unknown.
+
+    A turn lasts from one input to the next, through any approvals and retries.
+    """
     page, lengths = transcript.conversation, [0]
     for outer in page.steps:
         if outer.has_input and lengths[-1]:
             lengths.append(0)
         for step in flatten([outer]):
+            if step.id in transcript.hidden:
+                continue
             # With `durability="exit"`, one step has all the messages of a run.
             calls = sum(message.usage is not None for message in transcript.own_messages(step))
-            lengths[-1] += step.id not in transcript.hidden and max(1, calls)
+            lengths[-1] += max(1, calls)
+            if lengths[-1] >= LONG_TURN_STEPS:
+                return True
     is_cut = page.earlier is not None and not any(step.has_input for step in page.steps)
     continues = transcript.later is not None and len(lengths) == 1
-    return is_cut or continues or max(lengths) >= LONG_TURN_STEPS
+    return is_cut or continues
 
 
 async def open_numbered_step(context: RequestContext, page: str) -> Response:

@@ -167,6 +167,13 @@ class OutlineRun:
             run = run.previous
         return run.own_input
 
+    @property
+    def failures(self) -> list[OutlineStep]:
+        """Its steps with a failure, except those that were cancelled because another one raised."""
+        failures = [item for item in with_subagents(self.steps) if item.has_failure]
+        causes = [item for item in failures if not was_cancelled(item.step)]
+        return causes if any(item.step.status == "failed" for item in causes) else failures
+
     @cached_property
     def ended_at(self) -> datetime | None:
         """When its last step ended, which may be in a subagent that has not returned."""
@@ -251,7 +258,8 @@ class Outline:
     @cached_property
     def failures(self) -> list[OutlineStep]:
         """The steps of the current branch that failed, or whose tool did."""
-        return [item for item in self.steps if item.has_failure]
+        failures = {item for run in self.runs for item in run.failures}
+        return [item for item in self.steps if item in failures]
 
     def _add_branch(self, branch: AbandonedBranch, seen_ids: set[str]) -> list[OutlineStep]:
         run = self.run_of(branch.after)
@@ -265,6 +273,11 @@ class Outline:
             for inner in with_subagents([item]):
                 self._by_id.setdefault(inner.step.id, (inner, run))
         return steps
+
+
+def was_cancelled(step: Step) -> bool:
+    """Return whether a step was cancelled, as LangGraph does to the siblings of one that raises."""
+    return step.error.startswith("CancelledError(")
 
 
 def with_subagents(steps: Iterable[OutlineStep]) -> Iterator[OutlineStep]:
