@@ -37,7 +37,7 @@ def test_the_user_is_the_first_name_that_has_a_value(ctl, chats):
 
 def test_the_notice_is_one_line_if_no_thread_has_a_user(ctl, client):
     Chat("nightly", client).append(QUESTION)
-    notice = "1 thread here has no user. To set one, see `statehousectl threads --help`.\n"
+    notice = "1 thread here has no user. To set a user_id, see `statehousectl threads --help`.\n"
     assert ctl("threads").err == notice
     assert "context=" in ctl("threads", "--help").out
 
