@@ -90,9 +90,12 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     assert "lines" in answers
     assert "the most are in docs (437)" in answers
     replayed = [line for line in lines if line.startswith("  ts=")]
-    assert replayed
+    assert any("done: false -> true" in line for line in replayed), replayed
     for line in replayed:
-        assert line.count("{") == line.count("}") > 0
+        is_whole = line.count("{") == line.count("}") > 0
+        # Of a long value, `replay` shows the changed fields, or the beginning and a mark.
+        assert is_whole or " -> " in line or line.endswith("..."), line
+        assert "n_fields" not in line
 
 
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
