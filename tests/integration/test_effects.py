@@ -142,6 +142,20 @@ def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
 
 
+def test_an_effect_is_resolved_only_in_its_own_agent_or_a_fork(client, agent_id):
+    bank, other, fork = Bank(), f"{agent_id}-other", f"{agent_id}-fork"
+    interrupt(client, agent_id)
+    (effect,) = client.effects.list_unknown(agent_id)
+    with pytest.raises(InvalidRequestError, match="not begun in agent"):
+        client.effects.resolve(other, effect, result="seen")
+    client.effect(other, "r", "charge", bank.charge)
+    assert bank.charges == [1]
+
+    client.fork(agent_id, fork)
+    client.effects.resolve(fork, effect, result="seen")
+    assert client.effect(fork, "r", "charge", bank.charge) == "seen"
+
+
 def test_concurrent_clients_run_the_effect_once(cluster, agent_id):
     url = cluster.endpoints
 

@@ -106,6 +106,7 @@ class AsyncEffects(AsyncGroup):
 
         Raises:
             EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
+            InvalidRequestError: The effect belongs to another agent. Nothing was written.
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
@@ -179,6 +180,7 @@ class EffectStore:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
         self._scope.write_claims()
         recorded, read_at = await self.find(effect)
+        self._check_owner(effect, recorded)
         is_superseded = recorded is not None and recorded.commit_ts != effect.commit_ts
         if recorded is not None and recorded.state == DONE and recorded.error and not error:
             effect = recorded  # It is known to have happened, and only lacks its result.
@@ -189,6 +191,17 @@ class EffectStore:
         final_record = replace(effect, state=FAILED if error else DONE, result=result, error=error)
         attempts = [recorded.commit_ts] if recorded is not None and recorded.state != LOST else []
         return await self._write(final_record, read_at, causes=attempts)
+
+    def _check_owner(self, effect: Effect, recorded: Effect | None) -> None:
+        """Refuse another agent's effect, whose outcome would suppress this agent's own action."""
+        own_keys = {effect.in_agent(self._namespace, self._agent_id).idempotency_key}
+        if recorded is not None:
+            own_keys.add(recorded.idempotency_key)  # A fork inherits its parent's attempt.
+        if effect.idempotency_key and effect.idempotency_key not in own_keys:
+            raise InvalidRequestError(
+                f"{effect} was not begun in agent {self._agent_id!r}; nothing was written. Pass "
+                "the agent that it was listed or run in"
+            )
 
     async def list_unknown(self, run_id: str | None) -> list[Effect]:
         """Return the effects that began, have no outcome, and whose lease is not held."""
