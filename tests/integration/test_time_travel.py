@@ -193,6 +193,14 @@ class TestProvenance:
         assert "planner" in tree
         assert "(absent)" in tree
 
+    def test_a_sum_is_not_put_down_to_its_last_increment(self, client, agent_id):
+        client.increment(agent_id, "stock", 900)
+        assert "increment" not in str(client.explain(agent_id, "stock"))
+        client.increment(agent_id, "stock", -1)
+        client.transact(lambda tx: tx.write(agent_id, "ship", tx.get(agent_id, "stock") > 0))
+        for key in ("stock", "ship"):
+            assert "stock v2 = 899 (after an increment" in str(client.explain(agent_id, key))
+
     def test_limit_truncates_the_most_distant_commits(self, client, agent_id):
         cause: tuple[int, ...] = ()
         for number in range(5):

@@ -223,7 +223,7 @@ class Tree:
         if not value and own is None and len(writes) == 1:
             # A fork reads what its ancestor wrote. Name the agent, because its lineage is unknown.
             value = f", in {one_line(writes[0].agent_id)}{self._value_text(read, writes[0])}"
-        return _names([read]) + value
+        return _names([read]) + value + _increment_note(own)
 
     def _write_lines(self, commit: ExplainedCommit) -> list[str]:
         # The explained key first, then what led to it.
@@ -247,7 +247,8 @@ class Tree:
             return f"deleted {_names([version])}"
         if not (self._full or self._is_complete(write)):
             return f"wrote {_names([version])}"  # Nothing here read it, so spare the request.
-        return f"wrote {_names([version])}{self._value_text(version, write)}"
+        value = self._value_text(version, write)
+        return f"wrote {_names([version])}{value}{_increment_note(write)}"
 
     def _value_text(self, version: Read, write: Operation | None) -> str:
         """Return what follows a key's name, such as ` = 17`. Empty if the value is unknown."""
@@ -300,6 +301,13 @@ def _read_edges(reads: Sequence[Read]) -> Iterator[_Edge]:
             yield _Edge(commit_ts=commit_ts, reads=group)
         else:
             yield _Edge(f"read {_names(group)} ({'trimmed' if commit_ts else 'absent'})")
+
+
+def _increment_note(write: Operation | None) -> str:
+    """Mark a sum. An increment reads nothing, so the tree has only the last of those who added."""
+    if write is not None and write.action == "add" and write.version > 1:
+        return " (after an increment; `history` has the earlier writes)"
+    return ""
 
 
 def _is_hidden(read: Read) -> bool:
