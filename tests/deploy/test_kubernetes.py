@@ -28,6 +28,7 @@ from tests.deploy.lab.kubernetes import (
 )
 from tests.deploy.lab.sandbox import LOGS, OPERATOR
 from tests.deploy.lab.shell import WEB_CERTIFICATE, Shell, guide, wait_for
+from tests.helpers.machines import text_after
 from tests.helpers.seaweedfs import BUCKET, seaweedfs
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("kubernetes")]
@@ -41,6 +42,7 @@ USE_BUCKET = "export $(cat bucket.env)"
 REPLACE = guide("**Replace a lost volume**")
 RECOVER = guide("**Recover from quorum loss**")
 RESTORE = guide("**Restore** when all volumes")
+DELETE_VOLUMES = text_after("**and with them any data that is left**").split("`")[1]
 
 JOB_DELAY_S = 40
 """Longer than the 30 s after which `kubectl wait` gives up."""
@@ -84,6 +86,14 @@ def ready_pods(app: str) -> list[str]:
 
 def wait_until_members_are_ready() -> None:
     wait_for(lambda: ready_pods("statehouse") == MEMBERS, "all members are ready")
+
+
+def wait_for_outage() -> None:
+    # The guide reads this count, which Kubernetes updates after the pods' own status.
+    wait_for(
+        lambda: not get("statefulset", "statehouse")["status"].get("readyReplicas"),
+        "no member is ready",
+    )
 
 
 def identities(*resources: str) -> set[str]:
@@ -267,7 +277,7 @@ def test_recovery_after_losing_two_hosts(shell, kubernetes):
         wait_until_unreachable(host)
     assert_refused(shell, RECOVER, "make sure that it is off")
     replace_hosts(kubernetes, *dead)
-    wait_for(lambda: not ready_pods("statehouse"), "the survivor is not ready")
+    wait_for_outage()
 
     # A Job that fails, here for lack of the erasure log, is kept, and so are all volumes.
     claims = identities("pvc")
@@ -290,10 +300,13 @@ def test_restore_after_losing_a_host_and_all_volumes(shell, kubernetes):
     newest = back_up_now(backup_pod)
     erase(shell, "phone", erasures_pod)
 
+    assert_refused(shell, DELETE_VOLUMES, "still serving")
     dead = host_of("statehouse-0")
     dead.power_off()
     replace_hosts(kubernetes, dead)
-    shell.run("kubectl delete statefulset/statehouse pvc/data-statehouse-{0,1,2}")
+    kubectl("scale", "statefulset/statehouse", "--replicas=0")
+    wait_for_outage()
+    shell.run(DELETE_VOLUMES)
     # Pods that return with empty volumes form no cluster.
     shell.run("kubectl apply -f deploy/kubernetes.yaml", "wait_for_pods")
     wait_for(lambda: "initialize or restore" in kubectl("logs", "statehouse-0"), "it says so")
