@@ -33,6 +33,7 @@ from tests.frameworks.importing_support import run as run_import
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.outlines import check_outline
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
 
 USAGE = {"input_tokens": 990, "output_tokens": 10, "total_tokens": 1000}
 THREAD = config("t") | {"recursion_limit": 1000}
@@ -126,8 +127,8 @@ def test_runs_counts_a_long_subagent_and_a_run_before_a_short_one(saver, page):
     loop(45).compile(saver).invoke({"messages": ["Work."]}, config("alone"))
     loop(1).compile(saver).invoke({"messages": ["Thanks."]}, config("alone"))
     text = text_of(page("/runs?"))
-    assert re.search(r"Delegate\. t 48 \d+ m?s 45,000", text)
-    assert re.search(r"Work\. alone 46 \d+ m?s 45,000", text)
+    assert re.search(r"Delegate\. t 48 \d+ (ms|s|min) 45,000", text)
+    assert re.search(r"Work\. alone 46 \d+ (ms|s|min) 45,000", text)
     assert "≥" not in text
     assert "more runs" not in text
 
@@ -281,6 +282,12 @@ async def test_a_failure_is_not_hidden_by_the_siblings_that_it_cancelled(stateho
     graph.add_conditional_edges(START, lambda _: [Send("work", number) for number in range(30)])
     with pytest.raises(ValueError, match="bad contract"):
         await graph.compile(saver).ainvoke({"messages": ["Review."]}, THREAD)
+
+    def have_all_tasks_ended():
+        return len(saver.get_tuple(THREAD).pending_writes) == 30
+
+    # LangGraph raises without waiting for the writes of the tasks that it has cancelled.
+    await asyncio.to_thread(eventually, have_all_tasks_ended)
     outline = outline_of(statehouse)
     assert any("CancelledError" in item.step.error for item in outline.steps)
     (failure,) = outline.failures

@@ -31,6 +31,7 @@ def follow(events):
     return received
 
 
+@pytest.mark.serial
 @pytest.mark.parametrize("fault", ["hang", "hang-write", "hang-write-with-gil"])
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["leader", "follower"])
 def test_clients_leave_a_node_whose_disk_hangs(tmp_path, monkeypatch, leader, fault):

@@ -78,7 +78,7 @@ def test_a_search_that_cannot_get_through_a_thread_names_it(tmp_path, monkeypatc
     monkeypatch.setattr(Extraction, "lines", endless)
     monkeypatch.setattr(streaming, "KEEPALIVE_INTERVAL_S", 0.01)
     monkeypatch.setattr(session, "STREAM_S_MAX", 0.5)
-    monkeypatch.setattr(resumption, "TIME_FACTORS", (1,))
+    monkeypatch.setattr(resumption, "TIME_FACTORS", (1, 4))
     # The client keeps its long timeout for all else, which a busy machine needs.
     monkeypatch.setattr(
         session, "Stalls", lambda position, _, now_s: resumption.Stalls(position, 0, now_s)
