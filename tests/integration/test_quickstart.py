@@ -1,5 +1,6 @@
 """scripts/quickstart works with nothing but Python and a fresh checkout."""
 
+import json
 import os
 import runpy
 import shutil
@@ -90,11 +91,13 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     assert "lines" in answers
     assert "the most are in docs (437)" in answers
     replayed = [line for line in lines if line.startswith("  ts=")]
-    assert any("done: false -> true" in line for line in replayed), replayed
+    _, tool_done, plan, answer, answer_done = [line.rpartition("  ")[2] for line in replayed]
+    assert tool_done == answer_done == "done: false -> true"
+    assert json.loads(answer)["result"]["text"].endswith("the most are in docs (437).")
+    # `replay` itself cuts a value that does not fit its line, and marks the cut.
+    assert plan.startswith('{"action":{"tool":"final"')
     for line in replayed:
-        is_whole = line.count("{") == line.count("}") > 0
-        # Of a long value, `replay` shows the changed fields, or the beginning and a mark.
-        assert is_whole or " -> " in line or line.endswith("..."), line
+        assert line.count("{") == line.count("}") or line.endswith("..."), line
         assert "n_fields" not in line
 
 
