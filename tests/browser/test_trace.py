@@ -224,6 +224,7 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     assert memories(bot) == before
 
 
+@pytest.mark.slow
 def test_one_preview_confirms_a_judges_guesses(open_console, directory, bot, truth):
     before = memories(bot)
     notes = [text for text in before.values() if corrected(text) != text]

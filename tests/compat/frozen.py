@@ -11,6 +11,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from statehouse import Statehouse, conversations
 from tests.helpers.embeddings import EMBEDDER
 
@@ -26,9 +28,14 @@ time.time_ns = lambda: real_time_ns() + {offset_ns}
 """
 
 
-def releases_since(release: str) -> tuple[str, ...]:
-    """Return the releases that have a feature, given the first of them."""
-    return RELEASES[RELEASES.index(release) :]
+def releases_since(release: str) -> list[Any]:
+    """Return a pytest parameter for each release that has a feature, given the first of them.
+
+    Each release takes a minute, so only the first and the last two are tested on every change.
+    """
+    releases = RELEASES[RELEASES.index(release) :]
+    slow = releases[1:-2]
+    return [pytest.param(name, marks=pytest.mark.slow if name in slow else ()) for name in releases]
 
 
 class Frozen:

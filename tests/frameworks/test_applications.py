@@ -70,7 +70,14 @@ def browser(statehouse_server):
         yield Browser(address)
 
 
-@pytest.fixture(scope="module", params=applications.NAMES)
+# The tests of the JavaScript application take several times as long as those of any other.
+APPLICATIONS = [
+    pytest.param(name, marks=pytest.mark.slow if name == "langgraph_js" else ())
+    for name in applications.NAMES
+]
+
+
+@pytest.fixture(scope="module", params=APPLICATIONS)
 def application(request, statehouse_server, browser):
     return Application(request.param, statehouse_server.url, browser, request)
 

@@ -39,7 +39,7 @@ from tests.frameworks.official_databases import Target
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
 
 
-@pytest.fixture(scope="module", params=frozen.RELEASES)
+@pytest.fixture(scope="module", params=frozen.releases_since("0.4.0"))
 def url(request, tmp_path_factory):
     copy = frozen.Frozen(request.param, tmp_path_factory.mktemp("frozen"))
     directory = str(copy.path / "embedded")
