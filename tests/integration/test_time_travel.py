@@ -200,6 +200,10 @@ class TestProvenance:
         client.transact(lambda tx: tx.write(agent_id, "ship", tx.get(agent_id, "stock") > 0))
         for key in ("stock", "ship"):
             assert "stock v2 = 899 (after an increment" in str(client.explain(agent_id, key))
+        fork = f"{agent_id}-fork"
+        client.fork(agent_id, fork)
+        client.transact(lambda tx: tx.write(fork, "ship", tx.get(fork, "stock") > 0))
+        assert "= 899 (after an increment" in str(client.explain(fork, "ship"))
 
     def test_limit_truncates_the_most_distant_commits(self, client, agent_id):
         cause: tuple[int, ...] = ()

@@ -220,10 +220,11 @@ class Tree:
         writes = [op for op in writer.operations if (op.namespace, op.key, op.version) == version]
         own = next((write for write in writes if write.agent_id == read.agent_id), None)
         value = self._value_text(read, own)
-        if not value and own is None and len(writes) == 1:
+        inherited = writes[0] if own is None and len(writes) == 1 else None
+        if not value and inherited is not None:
             # A fork reads what its ancestor wrote. Name the agent, because its lineage is unknown.
-            value = f", in {one_line(writes[0].agent_id)}{self._value_text(read, writes[0])}"
-        return _names([read]) + value + _increment_note(own)
+            value = f", in {one_line(inherited.agent_id)}{self._value_text(read, inherited)}"
+        return _names([read]) + value + _increment_note(own or inherited)
 
     def _write_lines(self, commit: ExplainedCommit) -> list[str]:
         # The explained key first, then what led to it.
