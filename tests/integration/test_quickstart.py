@@ -91,7 +91,8 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     assert "lines" in answers
     assert "the most are in docs (437)" in answers
     replayed = [line for line in lines if line.startswith("  ts=")]
-    _, tool_done, plan, answer, answer_done = [line.rpartition("  ")[2] for line in replayed]
+    tool, tool_done, plan, answer, answer_done = [line.rpartition("  ")[2] for line in replayed]
+    assert tool.startswith('{"tool":"write_report"')
     assert tool_done == answer_done == "done: false -> true"
     assert json.loads(answer)["result"]["text"].endswith("the most are in docs (437).")
     # `replay` itself cuts a value that does not fit its line, and marks the cut.
