@@ -8,9 +8,10 @@ from typing import Annotated, TypedDict
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
+from statehouse.forgetting import _expiry
 from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, _expiry
+from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving
 
 

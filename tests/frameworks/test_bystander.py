@@ -13,8 +13,8 @@ from functools import partial
 
 import pytest
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
 
-from statehouse import _expiry
 from tests.frameworks.checklist_bot import (
     POLICIES,
     POLICY,

@@ -16,9 +16,9 @@ from google.genai import types as gemini
 from langchain_core import messages as langchain
 from mistralai.client import models as mistral
 from openai.types.responses import ResponseFunctionToolCall
-from statehouse._forget.model import Request
-from statehouse._forget.procedure import forget, preview
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.procedure import forget, preview
 from statehouse.integrations.chat import AsyncChat, Chat
 from statehouse.integrations.openai_agents import StatehouseSession
 

@@ -16,11 +16,12 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import interrupt
-from statehouse._forget import procedure
-from statehouse._forget.model import Request
 from statehouse._session.session import Session
 from statehouse.conversations import find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
+from statehouse.forgetting._customer import procedure
+from statehouse.forgetting._customer.model import Request
 from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations._base.migration import Migration, RefusedError
 from statehouse.integrations.importers.progress import with_progress
@@ -31,7 +32,7 @@ from statehouse.integrations.langgraph._transfer.importer.procedure import impor
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
 
-from statehouse import AsyncStatehouse, Statehouse, _expiry
+from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks.conversation_data import ReversingCipher
 from tests.frameworks.expiry_support import Plain, ask, bot, config_of, expire, retention_runner
 

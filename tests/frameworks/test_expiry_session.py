@@ -10,12 +10,13 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse.conversations import find_threads
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
 from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, _expiry
+from statehouse import AsyncStatehouse
 from tests.frameworks.expiry_support import Plain, ask, bot, config_of, expire
 
 

@@ -24,8 +24,6 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from starlette.requests import Request as HttpRequest
 from statehouse._calls import erasure, text_search
-from statehouse._forget.model import Request
-from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
 from statehouse.console.pages import forget as forget_page
 from statehouse.console.request_context import Console, RequestContext
@@ -33,6 +31,8 @@ from statehouse.conversations import find_threads
 from statehouse.conversations._decoding.tagging import Labels, attribute_value, grouped
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.model import CALLING_THREAD
+from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.procedure import forget, preview
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore

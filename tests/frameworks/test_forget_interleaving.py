@@ -19,10 +19,11 @@ import pytest
 from langgraph.graph import START, StateGraph
 from statehouse.cli.main import run as statehousectl
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing import LocalCluster
 
-from statehouse import ThreadDeletedError, _expiry
+from statehouse import ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
 from tests.helpers.waiting import eventually
 

@@ -14,11 +14,11 @@ from google.genai import types
 from langgraph.types import Command
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
-from statehouse._forget.model import Request
-from statehouse._forget.procedure import preview
 from statehouse.cli.main import run as statehousectl
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
+from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.procedure import preview
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService

@@ -23,6 +23,7 @@ from langgraph.types import interrupt
 from statehouse.cli.main import run
 from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.user_field import UserField
@@ -33,7 +34,6 @@ from statehouse import (
     AsyncStatehouse,
     InvalidRequestError,
     Statehouse,
-    _expiry,
     conversations,
     provenance,
 )

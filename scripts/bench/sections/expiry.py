@@ -19,6 +19,7 @@ from typing import Final
 from langgraph.store.memory import InMemoryStore
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import TrimmedError
+from statehouse.forgetting import _expiry
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import NEWEST
 from statehouse_server.core.keys import Table
@@ -28,7 +29,7 @@ from statehouse_server.storage.database import Database
 from scripts.bench.loads import support_threads
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, log
-from statehouse import Statehouse, UnavailableError, _expiry
+from statehouse import Statehouse, UnavailableError
 
 ROUNDS: Final = 2
 MAX_AGE: Final = timedelta(days=30)

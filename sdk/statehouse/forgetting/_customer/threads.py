@@ -37,21 +37,6 @@ from datetime import datetime
 from typing import Final
 
 from statehouse import AsyncStatehouse
-from statehouse._forget.model import (
-    SEARCHED_CHARS_MAX,
-    Address,
-    Item,
-    batched,
-    identifying_conditions,
-    user_conditions,
-)
-from statehouse._forget.thread_history import (
-    PastValues,
-    ThreadHistory,
-    merge_values,
-    user_names,
-    users_in,
-)
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
@@ -63,6 +48,21 @@ from statehouse.conversations._decoding.tagging import (
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.users import User
+from statehouse.forgetting._customer.model import (
+    SEARCHED_CHARS_MAX,
+    Address,
+    Item,
+    batched,
+    identifying_conditions,
+    user_conditions,
+)
+from statehouse.forgetting._customer.thread_history import (
+    PastValues,
+    ThreadHistory,
+    merge_values,
+    user_names,
+    users_in,
+)
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, LARGE_METADATA
 from statehouse.limits import SEARCH_AGENTS_MAX
 

@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._forget.model import (
+from statehouse.forgetting._customer.model import (
     Address,
     Check,
     Coverage,

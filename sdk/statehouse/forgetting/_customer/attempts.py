@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from statehouse import AsyncStatehouse
-from statehouse._forget.model import Address, Item, ItemKind, Request
+from statehouse.forgetting._customer.model import Address, Item, ItemKind, Request
 from statehouse.models.events import ErasureChange
 
 _KIND_FIELD: Final = "forget"

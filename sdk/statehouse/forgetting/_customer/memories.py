@@ -16,11 +16,11 @@ The node indexes all three, so no query here reads another customer's memories.
 from collections.abc import AsyncIterator, Collection, Mapping
 
 from statehouse import AsyncStatehouse
-from statehouse._forget.model import Address, Item, batched
 from statehouse._values.names import fit_name
 from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._threads.generations import replay_generations
 from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.forgetting._customer.model import Address, Item, batched
 from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS

@@ -19,10 +19,12 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._forget import memories
-from statehouse._forget.attempts import Erasure, earlier_erasures
-from statehouse._forget.check import Occurrence, finding_of
-from statehouse._forget.model import (
+from statehouse.conversations._settings.imports import is_copy_incomplete
+from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.forgetting._customer import memories
+from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
+from statehouse.forgetting._customer.check import Occurrence, finding_of
+from statehouse.forgetting._customer.model import (
     UNREADABLE,
     Address,
     Coverage,
@@ -33,9 +35,7 @@ from statehouse._forget.model import (
     Request,
     identifying_conditions,
 )
-from statehouse._forget.threads import ThreadSelector, describe_users
-from statehouse.conversations._settings.imports import is_copy_incomplete
-from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations.pydantic_ai.layout import shared_store_problem, shared_stores
 from statehouse.models.retention import ErasureStatus
 

@@ -45,10 +45,6 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._forget import check, failures, gaps
-from statehouse._forget.attempts import Erasure, erasure_extra
-from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
-from statehouse._forget.plan import Planner
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -59,6 +55,17 @@ from statehouse.errors import (
     PermissionDeniedError,
     StatehouseError,
 )
+from statehouse.forgetting._customer import check, failures, gaps
+from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
+from statehouse.forgetting._customer.model import (
+    UNREADABLE,
+    Address,
+    Item,
+    ProgressCallback,
+    Report,
+    Request,
+)
+from statehouse.forgetting._customer.plan import Planner
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"

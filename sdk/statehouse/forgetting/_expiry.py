@@ -4,8 +4,8 @@
 thread's commit conditional on the thread having been neither written nor forked since the noted
 commit, so a plan of any age is safe to carry out.
 
-A filter selects threads as it does for `forget`, by `_forget/threads.py`. Nobody is there to decide
-about a thread that may match or is shared, so such a thread stays.
+A filter selects threads as it does for `forget`, by `_customer/threads.py`. Nobody is there to
+decide about a thread that may match or is shared, so such a thread stays.
 
 A fork reads its parent's history. So a fork goes before its parent, and a parent stays if one of
 its forks does. No progress is stored: after an interruption, a new plan has what is left.
@@ -21,9 +21,6 @@ from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
 from statehouse import AsyncStatehouse
-from statehouse._forget import failures
-from statehouse._forget.model import ProgressCallback
-from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
@@ -36,6 +33,9 @@ from statehouse.errors import (
     StaleOwnerError,
     StatehouseError,
 )
+from statehouse.forgetting._customer import failures
+from statehouse.forgetting._customer.model import ProgressCallback
+from statehouse.forgetting._customer.threads import ThreadSelector
 from statehouse.integrations.langgraph._decoder.summary import finished_threads
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule

@@ -13,8 +13,10 @@ from dataclasses import replace
 from typing import Final
 
 from statehouse import AsyncStatehouse
-from statehouse._forget import memories
-from statehouse._forget.model import (
+from statehouse.config import user_metadata
+from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
+from statehouse.forgetting._customer import memories
+from statehouse.forgetting._customer.model import (
     Address,
     Check,
     Coverage,
@@ -23,8 +25,6 @@ from statehouse._forget.model import (
     identifying_conditions,
     user_conditions,
 )
-from statehouse.config import user_metadata
-from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
 
 _ASSIGN_ADVICE: Final = (
     "If a field of their state names the user, assign them with"

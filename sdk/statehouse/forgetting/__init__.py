@@ -1,0 +1,1 @@
+"""Erases a customer's data, and expires idle threads."""
