@@ -27,7 +27,7 @@ LIMITS = {
     }
 }
 """The limits that affect `apply`, by level. Never change an entry: releases must agree."""
-LIMITS[4] = LIMITS[3] = LIMITS[2] = LIMITS[1]
+LIMITS[5] = LIMITS[4] = LIMITS[3] = LIMITS[2] = LIMITS[1]
 
 
 def test_consensus_and_the_engine_agree_on_the_first_level():
