@@ -10,6 +10,7 @@ from statehouse._async.labels import AsyncLabels
 from statehouse._async.leases import AsyncLeases
 from statehouse._async.ownership import AsyncOwnerships
 from statehouse._async.retention import AsyncRetention
+from statehouse._async.tooling import AsyncTooling
 from statehouse._sync.activity import ActivityLog
 from statehouse._sync.auth import Auth
 from statehouse._sync.cluster import Cluster
@@ -20,6 +21,7 @@ from statehouse._sync.labels import Labels
 from statehouse._sync.leases import Leases
 from statehouse._sync.ownership import Ownerships
 from statehouse._sync.retention import Retention
+from statehouse._sync.tooling import Tooling
 
 __all__ = [
     "ActivityLog",
@@ -33,6 +35,7 @@ __all__ = [
     "AsyncLeases",
     "AsyncOwnerships",
     "AsyncRetention",
+    "AsyncTooling",
     "Auth",
     "Cluster",
     "Cursors",
@@ -42,4 +45,5 @@ __all__ = [
     "Leases",
     "Ownerships",
     "Retention",
+    "Tooling",
 ]

@@ -28,6 +28,7 @@ GROUPS = {
     "labels": groups.Labels,
     "leases": groups.Leases,
     "retention": groups.Retention,
+    "tooling": groups.Tooling,
 }
 INLINE_CALL = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 

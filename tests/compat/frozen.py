@@ -111,7 +111,7 @@ def _agent(client: Statehouse, name: str) -> dict[str, Any]:
     records = client.snapshot(name).records
     result = {
         "records": records,
-        "ttls": client.get_ttls(name, list(records)) if records else {},
+        "ttls": client.tooling.get_ttls(name, list(records)) if records else {},
         "lineage": client.lineage(name),
         "labels": client.labels.list(name),
         "attributes": client.get_attributes(name),

@@ -35,8 +35,7 @@ _PROVISIONAL_FEATURES = {
     "Transaction.search ChatStep.search Backfill "
     "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",
     "traces": "ModelJudge",
-    "upper layers": "Statehouse.attach Statehouse.attribute_history Statehouse.count_agents "
-    "Statehouse.get_ttls Statehouse.recent_keys Attached",
+    "upper layers": "Statehouse.tooling Tooling Attached",
 }
 PROVISIONAL = {name for names in _PROVISIONAL_FEATURES.values() for name in names.split()}
 """The names in `MODULES` that docs/compatibility.md calls provisional, without `Async`."""

@@ -155,7 +155,7 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         store.put(("memories",), "u1", {"text": other})
         assert files_with(secret)
         # A search saves the folded text of the threads.
-        assert any(page.agents for page in client.find_agents_with_text(secret))
+        assert any(page.agents for page in client.tooling.find_agents_with_text(secret))
         assert files_with(secret.lower())
 
         options = [*BOTH, *CONFIRMED, "--keep=memories/u1", f"--check={secret}"]
@@ -388,7 +388,7 @@ def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
         Chat("c", client, metadata=fields | {"langfuse_user_id": user}).append(
             {"role": "user", "content": "Hi"}
         )
-    assert not client.attribute_history({"langfuse_user_id": attribute_value(user)})
+    assert not client.tooling.attribute_history({"langfuse_user_id": attribute_value(user)})
     Chat("c", client).delete()
     StatehouseSaver(client).delete_thread("deleted")
     StatehouseSaver(client, erase_on_delete=True).prune(["pruned"])
@@ -404,7 +404,7 @@ def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch):
             tx.update_attributes("t", add={"user_id": user})
     talk(client, "t", {})
     StatehouseSaver(client, erase_on_delete=True).prune(["t"])
-    (thread,) = client.attribute_history(agent_id="t", names=["user_id"])
+    (thread,) = client.tooling.attribute_history(agent_id="t", names=["user_id"])
     assert sorted(thread.values["user_id"]) == sorted(users)
 
 
@@ -936,7 +936,7 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
             await memories.plan_restore(client, ("store/memories", "u1/:note"))
         report = await forget_now(client, confirmed=["t", "memories/u1"])
         assert names(report, "erased") == ["memories/u1", "t"]
-        assert not await client.attribute_history(agent_id="expired")
+        assert not await client.tooling.attribute_history(agent_id="expired")
         assert names(report, "proposed") == ["tips/old", "tips/tip"]
         assert [(gap.kind, gap.names) for gap in report.gaps] == [("lost-link", ("tips/unnamed",))]
         await client.erase("store/tips", key=":unnamed", timeout=0)

@@ -70,7 +70,7 @@ def mark_as_later(client):
     for agent_id in client.list_agents():
         rows = client.scan_prefix(agent_id, "")
         marked = [(row, pack(fields_of(row.attachment) | {FIELD: 2})) for row in rows]
-        client.attach(agent_id, marked)
+        client.tooling.attach(agent_id, marked)
 
 
 @pytest.mark.parametrize("name", WRITE_AND_READ)

@@ -171,7 +171,7 @@ class Features:
         assert_same(thread.stored_messages(self.saver()), thread.messages, thread.id)
 
     def candidates(self, text):
-        pages = self.client.find_agents_with_text(text)
+        pages = self.client.tooling.find_agents_with_text(text)
         return {agent.agent_id for page in pages for agent in page.agents}
 
     def check_search(self, thread):

@@ -194,7 +194,7 @@ def test_pruned_thread_keeps_its_users(client, erase):
     (thread,) = find_threads(client)
     assert thread.metadata == {"user_id": ("ada", "bob"), "review": ("done",)}
     assert len(list(saver.list(None))) == 1
-    (history,) = client.attribute_history({"user_id": "cy"})
+    (history,) = client.tooling.attribute_history({"user_id": "cy"})
     assert sorted(history.values["user_id"]) == ["ada", "bob", "cy"]
 
 
@@ -224,8 +224,10 @@ def test_a_limited_user_writes_and_finds_only_their_own_threads(secure_cluster):
         run(StatehouseSaver(ada), "ada-1", ask, plan="gold")
         run(StatehouseSaver(admin), "bob-1", ask, plan="gold")
         assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
-        assert [agent.agent_id for agent in ada.attribute_history({"plan": "gold"})] == ["ada-1"]
-        assert ada.attribute_history(agent_id="bob-1") == []
+        assert [agent.agent_id for agent in ada.tooling.attribute_history({"plan": "gold"})] == [
+            "ada-1"
+        ]
+        assert ada.tooling.attribute_history(agent_id="bob-1") == []
         assert (count_threads(ada, limit=9), count_threads(admin, limit=9)) == (1, 2)
         (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
         assert row.config["configurable"]["thread_id"] == "ada-1"

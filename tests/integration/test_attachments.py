@@ -96,7 +96,7 @@ def test_attach_skips_records_that_changed(client):
     client.put("a", "rewritten", 1)
     client.delete("a", "deleted")
 
-    assert client.attach("a", [(record, b"note") for record in records]) == ["kept"]
+    assert client.tooling.attach("a", [(record, b"note") for record in records]) == ["kept"]
     assert [version.attached for version in client.history("a", "kept", reverse=False)] == [
         False,
         True,
@@ -116,7 +116,7 @@ def test_a_touch_makes_no_commit(client):
 
 def test_rollback_undoes_a_change_of_the_attachment_alone(client):
     good = client.put("ada", "photo", Attached("Porto", b"good"))
-    client.attach("ada", [(client.get_state("ada", "photo"), b"bad")])
+    client.tooling.attach("ada", [(client.get_state("ada", "photo"), b"bad")])
     assert not client.diff("ada", good)
     assert client.rollback("ada", good)
     assert client.get_state("ada", "photo").attachment == b"good"
@@ -128,9 +128,9 @@ def test_merge_copies_an_attachment_unless_the_target_changed_the_key(client):
     for key in keys:
         client.put("ada", key, Attached("old", b"old"))
     client.fork("ada", "draft")
-    client.attach("draft", [(client.get_state("draft", key), b"draft") for key in keys])
+    client.tooling.attach("draft", [(client.get_state("draft", key), b"draft") for key in keys])
     client.put("ada", "rewritten", "new")
-    client.attach("ada", [(client.get_state("ada", "reattached"), b"own")])
+    client.tooling.attach("ada", [(client.get_state("ada", "reattached"), b"own")])
     assert [merged.key for merged in client.merge("draft", "ada").written] == ["untouched"]
     records = client.get_many("ada", keys).values()
     assert [(record.value, record.attachment) for record in records] == [

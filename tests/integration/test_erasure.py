@@ -187,7 +187,9 @@ def test_no_file_of_any_node_holds_an_erased_value_part_vector_or_attribute(tmp_
             tx.put("person", "photo", large)
             tx.set_attributes("person", {"user_id": texts["attribute"].decode()})
         client.fork("person", "copy")
-        client.attach("person", [(client.get_state("person", "photo"), texts["attached vector"])])
+        client.tooling.attach(
+            "person", [(client.get_state("person", "photo"), texts["attached vector"])]
+        )
         client.touch("person", "name")
         client.put("other", "kept", large[128:-128] + b"!")
 

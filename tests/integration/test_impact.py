@@ -163,7 +163,7 @@ def test_versions_made_by_attach_are_the_same_value(client):
     client.put("policy", "limit", 1000, reason="mistake")
     decide(client, "first")
     for note in (b"a", b"b", b"c"):
-        client.attach("policy", [(client.get_state("policy", "limit"), note)])
+        client.tooling.attach("policy", [(client.get_state("policy", "limit"), note)])
     assert client.blame("policy")[0].last.metadata.reason == "mistake"
     decide(client, "second")
     client.put("policy", "limit", 100)
@@ -180,16 +180,16 @@ def test_versions_made_by_attach_are_the_same_value(client):
 def test_the_plain_calls_follow_a_value_through_attaches_and_forks(client):
     written_at = client.put("policy", "limit", 1000)
     decisions = [decide(client, "first")]
-    client.attach("policy", [(client.get_state("policy", "limit"), b"a")])
+    client.tooling.attach("policy", [(client.get_state("policy", "limit"), b"a")])
     decisions.append(decide(client, "second"))
     client.fork("policy", "copy")
-    client.attach("copy", [(client.get_state("copy", "limit"), b"b")])
+    client.tooling.attach("copy", [(client.get_state("copy", "limit"), b"b")])
     decisions.append(decide(client, "third", source="copy"))
     assert client.explain("copy", "limit").root.commit_ts == written_at
     assert written_at in client.explain("third", "decision").commits
 
     client.put("copy", "limit", 100)
-    client.attach("copy", [(client.get_state("copy", "limit"), b"c")])
+    client.tooling.attach("copy", [(client.get_state("copy", "limit"), b"c")])
     decide(client, "fourth", source="copy")
     for version in (1, None):
         impact = client.impact("policy", "limit", version)

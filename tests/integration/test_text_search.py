@@ -178,5 +178,7 @@ def test_a_follower_searches_even_for_a_client_that_knows_only_the_leader(monkey
             with client.begin_transaction() as tx:
                 for number in range(100):
                     tx.set_attributes(f"thread-{number}", {"email": EMAIL})
-            assert sum(len(page.agents) for page in client.find_agents_with_text(EMAIL)) == 100
+            assert (
+                sum(len(page.agents) for page in client.tooling.find_agents_with_text(EMAIL)) == 100
+            )
             assert leader.client_address not in addresses

@@ -44,7 +44,7 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
         say(client, earlier)
         point = client.head().commit_ts
         say(client, later)
-        assert any(page.agents for page in client.find_agents_with_text(later))
+        assert any(page.agents for page in client.tooling.find_agents_with_text(later))
         # The background extraction may have taken over the saving from the search.
         eventually(lambda: texts_in_files(cluster.directory, {later}))
         assert Shell(cluster)("backup", backup).returncode == 0
@@ -54,7 +54,7 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
     options += ["--listen", node.client_address, "--peer-listen", node.peer_address]
     subprocess.run([sys.executable, *DAEMON[2:4], "restore", backup, *options], check=True)
     with serving(node) as client:
-        assert not any(page.agents for page in client.find_agents_with_text(later))
+        assert not any(page.agents for page in client.tooling.find_agents_with_text(later))
         assert eventually(lambda: texts_in_files(node.data, {earlier, later})) == {earlier}
 
 
@@ -68,7 +68,7 @@ def test_a_search_that_cannot_get_through_a_thread_names_it(tmp_path, monkeypatc
             async with client.begin_transaction() as tx:
                 tag_thread(tx, "report", "own")
             for pages in (
-                client.find_agents_with_text("parcel"),
+                client.tooling.find_agents_with_text("parcel"),
                 client.find_text("parcel", history=True, thread_text=True),
             ):
                 with pytest.raises(DeadlineExceededError, match="search in 'report' made no"):

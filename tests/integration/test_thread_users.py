@@ -35,7 +35,7 @@ def labels(client):
 
 
 def ever(client, user, name="user_id"):
-    return [agent.agent_id for agent in client.attribute_history({name: user})]
+    return [agent.agent_id for agent in client.tooling.attribute_history({name: user})]
 
 
 def test_tags_replace_only_tags_and_metadata_only_its_names(client):
@@ -108,11 +108,11 @@ def test_user_is_found_through_deletion_reuse_and_forks_until_the_erasure(client
     append(client, "copy", metadata={"user_id": "cy"})
     Chat("t", client).delete()
     last = {"framework": ["chat"], "user_id": ["ada"], "plan": ["free"]}
-    assert client.attribute_history(agent_id="chat/t", names=["user_id"]) == [
+    assert client.tooling.attribute_history(agent_id="chat/t", names=["user_id"]) == [
         AttributeHistory("chat/t", {"user_id": ["ada"]}, last, removed=True)
     ]
     append(client, metadata={"user_id": "bo"})
-    found = client.attribute_history({"user_id": "ada", "langfuse_user_id": "ada"})
+    found = client.tooling.attribute_history({"user_id": "ada", "langfuse_user_id": "ada"})
     assert [(agent.agent_id, agent.values, agent.removed) for agent in found] == [
         ("chat/copy", {"user_id": ["cy", "ada"]}, False),
         ("chat/t", {"user_id": ["bo", "ada"]}, False),
@@ -135,7 +135,7 @@ def test_agents_that_ever_had_an_attribute_can_be_left_out(client):
         client.set_attributes(agent_id, first)
         client.remove_agent(agent_id)
         client.set_attributes(agent_id, {"user_id": "ada"})
-    found = client.attribute_history(without=["customer", "user_id"])
+    found = client.tooling.attribute_history(without=["customer", "user_id"])
     assert [agent.agent_id for agent in found] == ["empty", "never", "removed", "reused"]
 
 
@@ -147,4 +147,4 @@ def test_invalid_search_is_rejected(client):
         {"where": {"user_id": 7}},
     ):
         with pytest.raises(InvalidRequestError):
-            client.attribute_history(**arguments)
+            client.tooling.attribute_history(**arguments)

@@ -121,7 +121,7 @@ def check_reads(client, model, agent, at, key, prefix, *, verified):
         groups = {re.match(f"{prefix}[^/]*/?", record.key)[0] for record in records}
         listed = client.list_keys(agent, prefix=prefix, delimiter="/", **options)
         check(f"keys with a delimiter, {context}", listed, sorted(groups))
-        recent = client.recent_keys(agent, prefix, limit=2, **options)
+        recent = client.tooling.recent_keys(agent, prefix, limit=2, **options)
         by_time = sorted(results, key=lambda result: result.committed_at, reverse=True)
         check(f"recent keys, {context}", summaries(recent), summaries(by_time[:2]))
 

@@ -297,7 +297,7 @@ class Steps:
         record = client.get_state(agent, key)
         attachment = checks.attachment_for(record.value, model.commit_ts)
         self.log("attach", agent, key)
-        attached = client.attach(agent, [(record, attachment)])
+        attached = client.tooling.attach(agent, [(record, attachment)])
         check("attached keys", attached, [key] * (key in model.state(agent)))
         if attached:
             value, ttl_us = model.record(agent, key).value, int(model.has_ttl(agent, key))

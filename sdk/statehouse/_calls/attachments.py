@@ -46,7 +46,7 @@ async def touch(
 
 @dataclass(frozen=True)
 class Attacher:
-    """Replaces attachments in one agent. See `AsyncStatehouse.attach`."""
+    """Replaces attachments in one agent. See `AsyncTooling.attach`."""
 
     namespace: str
     agent_id: str

@@ -98,7 +98,7 @@ def ttls_of(client: Statehouse, snapshot: Snapshot) -> dict[str, timedelta]:
     keys, ttls = list(snapshot.records), dict[str, timedelta]()
     for start in range(0, len(keys), GET_MANY_KEYS_MAX):
         batch = keys[start : start + GET_MANY_KEYS_MAX]
-        ttls |= client.get_ttls(snapshot.agent_id, batch, at=snapshot.commit_ts)
+        ttls |= client.tooling.get_ttls(snapshot.agent_id, batch, at=snapshot.commit_ts)
     return ttls
 
 

@@ -166,7 +166,7 @@ def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, clien
 def test_load_keeps_ttls(ctl, client):
     client.put("a", "code", 1, ttl=3600)
     client.put("a", "name", 2)
-    client.attach("a", [(client.get_state("a", "code"), b"vector")])
+    client.tooling.attach("a", [(client.get_state("a", "code"), b"vector")])
     client.put("b", "code", Attached(1, b"vector"))
     dump = ctl("dump", "a").out
     assert [row.get("ttl_us") for row in json.loads(dump).values()] == [3600 * 10**6, None]

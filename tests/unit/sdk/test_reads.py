@@ -258,12 +258,15 @@ def test_recent_keys_are_the_live_keys_written_last(statehouse):
     for key in ("note/a", "note/b", "note/c", "other", "note/a"):
         statehouse.put("agent", key, 1)
     before = statehouse.delete("agent", "note/c") - 1
-    assert [row.key for row in statehouse.recent_keys("agent", "note/")] == ["note/a", "note/b"]
-    earlier = statehouse.recent_keys("agent", "note/", limit=2, at=before)
+    assert [row.key for row in statehouse.tooling.recent_keys("agent", "note/")] == [
+        "note/a",
+        "note/b",
+    ]
+    earlier = statehouse.tooling.recent_keys("agent", "note/", limit=2, at=before)
     assert [row.key for row in earlier] == ["note/a", "note/c"]
-    assert statehouse.recent_keys("agent", limit=0) == []
+    assert statehouse.tooling.recent_keys("agent", limit=0) == []
     with pytest.raises(InvalidRequestError, match="at most 1024"):
-        statehouse.recent_keys("agent", limit=1025)
+        statehouse.tooling.recent_keys("agent", limit=1025)
 
 
 def test_scans_convert_their_values(run_with_client):

@@ -185,7 +185,7 @@ def test_thread_search_finds_an_artifact_and_a_timedelta(statehouse, query, upda
 
 def is_proposed(client, query):
     """Whether the node leaves a thread for the client to decode."""
-    return any(page.agents for page in client.find_agents_with_text(TextQuery(query).terms))
+    return any(page.agents for page in client.tooling.find_agents_with_text(TextQuery(query).terms))
 
 
 def test_the_node_proposes_a_thread_for_its_values_and_labels_only(statehouse):

@@ -88,7 +88,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
         attachment = edit.stored.attachment
     # Otherwise a value that was meant to expire would stay forever.
     at = shown.commit_ts if context.number("from") else shown.served_at
-    ttls = await context.client.get_ttls(agent_id, [key], at=at) if shown.exists else {}
+    ttls = await context.client.tooling.get_ttls(agent_id, [key], at=at) if shown.exists else {}
     extra = {CORRECTION: "true"} if shown.version else None
     async with context.client.begin_transaction(**options, extra=extra) as tx:
         tx.write(agent_id, key, Attached(value, attachment), ttl=ttls.get(key), **_conditions(form))

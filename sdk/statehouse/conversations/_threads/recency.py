@@ -81,7 +81,7 @@ async def newest(
     if count is not None:
         row_limit = rows_per_object * max(count, 1)
         while row_limit <= _RECENT_KEYS_MAX:
-            rows = await client.recent_keys(agent_id, prefix, limit=row_limit, **options)
+            rows = await client.tooling.recent_keys(agent_id, prefix, limit=row_limit, **options)
             objects = await objects_in(rows)
             has_read_all_rows = len(rows) < row_limit
             if has_read_all_rows or _count_in_final_order(objects, oldest_row=rows[-1]) >= count:

@@ -197,7 +197,7 @@ async def count_threads(client: AsyncStatehouse, /, *, limit: int, **filters: An
     for argument, bound in (("since", "sort_key_from"), ("until", "sort_key_before")):
         if filters.get(argument) is not None:
             bounds[bound] = _checked_sort_key(filters[argument], argument=argument)
-    count = client.count_agents(grouped(where), having=[FRAMEWORK], limit=limit, **bounds)
+    count = client.tooling.count_agents(grouped(where), having=[FRAMEWORK], limit=limit, **bounds)
     return await count
 
 
@@ -214,7 +214,7 @@ async def _deciding_attributes(
         return None
     # A thread that overflowed may match although its attributes lack the conditions.
     if conditions:
-        overflowed: int = await client.count_agents({OVERFLOW: "true"}, limit=1)
+        overflowed: int = await client.tooling.count_agents({OVERFLOW: "true"}, limit=1)
         if overflowed:
             return None
     if filters.get("framework") is not None:
@@ -258,7 +258,7 @@ class _ThreadSearch:
         """Yield the matches that may have all of some words, and progress after each page."""
         scope, conditions = self._indexed_filters()
         results = _OrderedResults(await self._unlisted_matches())
-        search = self.client.find_agents_with_text(
+        search = self.client.tooling.find_agents_with_text(
             words,
             grouped(scope + conditions),
             having=[FRAMEWORK],

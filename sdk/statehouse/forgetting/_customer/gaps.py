@@ -41,7 +41,7 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
     # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
     identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
     names = [USER_ATTRIBUTE, *dict(Labels.of([identity]).pairs())]
-    agents = await client.attribute_history(names=[FRAMEWORK, *names], without=names)
+    agents = await client.tooling.attribute_history(names=[FRAMEWORK, *names], without=names)
 
     listed = _listed_agents(plan)
     threads = []
@@ -70,7 +70,7 @@ async def add_memories_without_user(client: AsyncStatehouse, plan: Report) -> Re
     knows_user = bool(user_conditions(plan.request.filter))
 
     of_scripts, of_other_users, lost = set(), set(), set()
-    for version in await client.find_memories(unattributed=True):
+    for version in await client.tooling.find_memories(unattributed=True):
         address = memories.address_of(version)
         if address in not_erased:
             continue

@@ -94,7 +94,7 @@ async def named_after(client: AsyncStatehouse, customer_ids: Collection[str]) ->
     """
     addresses = set()
     for names in batched(customer_ids, SEARCH_TEXTS_MAX):
-        for version in await client.find_memories(names=names):
+        for version in await client.tooling.find_memories(names=names):
             address = _address_named_after(version, customer_ids)
             if address is not None:
                 addresses.add(address)
@@ -145,7 +145,7 @@ async def written_for_users(client: AsyncStatehouse, user_ids: Collection[str]) 
     """Return the memories that have a version whose run named one of these users."""
     found = set()
     for users in batched(map(attribute_value, user_ids), SEARCH_TEXTS_MAX):
-        for version in await client.find_memories(users=users):
+        for version in await client.tooling.find_memories(users=users):
             if version.is_readable:
                 found.add(address_of(version))
     return sorted(found)
@@ -196,7 +196,7 @@ async def written_to_store_by(
     threads_by_name = {thread[: store_layout.WRITER_NAME_CHARS_MAX]: thread for thread in threads}
     versions = []
     for names in batched(threads_by_name, SEARCH_TEXTS_MAX):
-        versions += await client.find_memories(threads=names)
+        versions += await client.tooling.find_memories(threads=names)
 
     written = {}
     for version in sorted(versions, key=lambda version: version.commit_ts):
@@ -264,7 +264,9 @@ def address_of(version: MemoryVersion) -> Address:
 
 async def _writes_at(client: AsyncStatehouse, address: Address) -> list[MemoryVersion]:
     """Return the versions that gave the keys at an address a value, even one since erased."""
-    query = client.find_memories(agent_id=address.agent_id, key=address.key, prefix=address.prefix)
+    query = client.tooling.find_memories(
+        agent_id=address.agent_id, key=address.key, prefix=address.prefix
+    )
     return await query
 
 

@@ -62,7 +62,7 @@ class ThreadHistory:
             names: The attributes to put in `values`, besides the frameworks and users.
         """
         names = list(dict.fromkeys([*user_metadata(), *names]))
-        query = client.attribute_history(
+        query = client.tooling.attribute_history(
             agent_id=agent_id, names=[FRAMEWORK, USER_ATTRIBUTE, UNINDEXED, *names]
         )
         agents = await query
@@ -74,7 +74,7 @@ class ThreadHistory:
         # The writer may have declared user names that this process does not know.
         writers_names = [name for name in user_names(agent.values) if name not in names]
         if writers_names:
-            query = client.attribute_history(agent_id=agent_id, names=writers_names)
+            query = client.tooling.attribute_history(agent_id=agent_id, names=writers_names)
             for result in await query:
                 sources.append(result.values)
             names += writers_names

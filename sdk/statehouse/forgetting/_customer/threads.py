@@ -139,7 +139,7 @@ class ThreadSelector:
         # STATEHOUSE_USER_METADATA=customer stores `customer=ada`, and `user_id=ada` must find it.
         is_other_metadata = bool(indexed_pairs) and not self._wanted_users
         users = [] if is_other_metadata else [attribute_value(value)]
-        agents = await self._client.attribute_history(wanted_attributes, users=users)
+        agents = await self._client.tooling.attribute_history(wanted_attributes, users=users)
         candidates = {agent.agent_id for agent in agents}
 
         if not indexed_pairs:
@@ -147,7 +147,7 @@ class ThreadSelector:
             return candidates | await self._search_metadata(value, agent_ids=None)
         # Hole 2: a thread with more metadata than fits in its attributes has the rest only in its
         # keys. With 50 names, `ticket=7` may be one of those that did not fit.
-        agents = await self._client.attribute_history({OVERFLOW: ["true"]})
+        agents = await self._client.tooling.attribute_history({OVERFLOW: ["true"]})
         overflowed = [agent.agent_id for agent in agents if agent.agent_id not in candidates]
         for batch in batched(overflowed, SEARCH_AGENTS_MAX):
             candidates |= await self._search_metadata(value, agent_ids=batch)

@@ -121,7 +121,7 @@ async def _read_state_users(client: AsyncStatehouse, history: ThreadHistory) -> 
     last_commit = max(commit_ts for _, commit_ts in checkpoints)
     source = Source(client, agent_id, last_commit)
     # The history of the attributes also has the field of a thread that has been deleted.
-    found = await client.attribute_history(agent_id=agent_id, names=[USER_FIELD])
+    found = await client.tooling.attribute_history(agent_id=agent_id, names=[USER_FIELD])
     state_users = []
     for agent in found:
         for user_field in UserField.all_in(agent.values):

@@ -138,7 +138,7 @@ async def store_commits_by_thread(
     by_name: dict[str, dict[int, str]] = defaultdict(dict)
     for start in range(0, len(threads), SEARCH_TEXTS_MAX):
         batch = [names[thread] for thread in threads[start : start + SEARCH_TEXTS_MAX]]
-        for version in await client.find_memories(threads=batch):
+        for version in await client.tooling.find_memories(threads=batch):
             for name in version.threads:
                 by_name[name][version.commit_ts] = version.agent_id
     return {thread: dict(sorted(by_name[name].items())) for thread, name in names.items()}

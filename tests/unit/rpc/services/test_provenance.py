@@ -69,7 +69,9 @@ def test_an_attach_is_not_mistaken_for_a_trimmed_write(tmp_path):
             await client.retention.set(agents="a", versions=1)
             for is_attach in (False, False, True):
                 if is_attach:
-                    await client.attach("a", [(await client.get_state("a", "k"), b"vector")])
+                    await client.tooling.attach(
+                        "a", [(await client.get_state("a", "k"), b"vector")]
+                    )
                 else:
                     await client.put("a", "k", 1)
                 async with client.begin_transaction() as tx:

@@ -91,9 +91,9 @@ async def _past_users(
     client: AsyncStatehouse, thread: str, attributes: dict[str, list[str]]
 ) -> list[_Copy]:
     """Return the users that the history has, and these attributes lack."""
-    declared = await client.attribute_history(agent_id=thread, names=[USER_ATTRIBUTE])
+    declared = await client.tooling.attribute_history(agent_id=thread, names=[USER_ATTRIBUTE])
     names = user_attributes(declared[0].values if declared else {})
-    history = await client.attribute_history(agent_id=thread, names=names)
+    history = await client.tooling.attribute_history(agent_id=thread, names=names)
     past: list[Mapping[str, Sequence[str]]] = [agent.values for agent in history]
     # The attributes may lack a user, if the writer did not know that the name identifies one.
     past += [labels.metadata for labels in await summary.past_labels(client, thread)]

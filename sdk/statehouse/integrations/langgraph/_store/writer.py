@@ -195,7 +195,9 @@ async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, byte
             by_agent.setdefault(item.agent_id, []).append((item.row, attachment))
     written = 0
     for agent_id, attachments in by_agent.items():
-        keys = await client.attach(agent_id, attachments, actor=STORE_ACTOR, reason=BACKFILL_REASON)
+        keys = await client.tooling.attach(
+            agent_id, attachments, actor=STORE_ACTOR, reason=BACKFILL_REASON
+        )
         written += len(keys)
     return written
 

@@ -119,7 +119,9 @@ async def _items(
     for agent_id in agents:
         after = ""
         while rows := await client.scan_prefix(agent_id, "", after=after, limit=_PAGE_SIZE):
-            ttls = await client.get_ttls(agent_id, [row.key for row in rows], at=rows[0].served_at)
+            ttls = await client.tooling.get_ttls(
+                agent_id, [row.key for row in rows], at=rows[0].served_at
+            )
             for row in rows:
                 if is_item(row.key):
                     yield StoredItem(agent_id, row), ttls.get(row.key)

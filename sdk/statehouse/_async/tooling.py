@@ -1,0 +1,320 @@
+"""The calls that serve Statehouse's own integrations and commands."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    AsyncGenerator,
+    Iterable,
+)
+from datetime import timedelta
+from typing import Unpack
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._async.group import AsyncGroup
+from statehouse._calls import (
+    reads,
+    text_search,
+)
+from statehouse._calls.attachments import Attacher
+from statehouse._wire import attributes as wire_attributes
+from statehouse._wire import requests
+from statehouse.models.attributes import AttributeHistory, Attributes, SortKey
+from statehouse.models.events import (
+    MetadataFields,
+)
+from statehouse.models.history import (
+    ReadOptions,
+)
+from statehouse.models.memories import MemoryVersion
+from statehouse.models.state import At, StateResult
+from statehouse.models.text_matches import AgentMatches
+
+
+class AsyncTooling(AsyncGroup):
+    """The calls behind Statehouse's own tools, available as `AsyncStatehouse.tooling`.
+
+    The integrations, the console and commands such as `forget` use them. An application rarely
+    needs them, and they are provisional.
+    """
+
+    async def get_ttls(
+        self,
+        agent_id: str,
+        keys: Iterable[str],
+        *,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> dict[str, timedelta]:
+        """Read the TTLs that values were written with, to write them again with the same.
+
+        Args:
+            agent_id: The agent.
+            keys: The keys.
+            at: The point to read. Defaults to now.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The whole TTL, not the time that is left, of each key that has one.
+
+        Raises:
+            TrimmedError: Retention has removed the data.
+        """
+        fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
+        request = self._scope.request(state.GetManyRequest, options, with_ttl=True, **fields)
+        return await self._session.run(reads.get_ttls, request)
+
+    async def recent_keys(
+        self,
+        agent_id: str,
+        prefix: str = "",
+        *,
+        limit: int = 50,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> list[StateResult]:
+        """Read the keys that were written last, and their values, from one snapshot.
+
+        The node examines the agent's events back to the oldest result, or the keys with the prefix
+        if those are fewer.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            limit: Return at most this many, up to 1,024.
+            at: The point to read. Defaults to now.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
+
+        Returns:
+            The live records in descending order of `committed_at`, and then in order of their keys.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        page = requests.page(prefix, limit, "", reverse=False)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page, "recent": True}
+        request = self._scope.request(state.ScanRequest, options, **fields)
+        return (await self._session.run(reads.scan, request))[0]
+
+    async def count_agents(
+        self,
+        where: Attributes | None = None,
+        *,
+        having: Iterable[str] = (),
+        sort_key_from: SortKey | None = None,
+        sort_key_before: SortKey | None = None,
+        limit: int | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> int:
+        """Count the agents that `find_agents` finds, without fetching them.
+
+        The node reads the attributes of each, so pass a `limit` if "more than 1,000" is enough.
+
+        Args:
+            where: An agent must have every one of these values.
+            having: An agent must have some value of each of these attributes.
+            sort_key_from: Only agents with this sort key or a higher one.
+            sort_key_before: Only agents with a lower sort key.
+            limit: Stop counting at this many.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The number of those that the user may read.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+        """
+        request = self._scope.request(
+            state.FindAgentsRequest,
+            options,
+            count_only=True,
+            where=wire_attributes.pairs(where, "where"),
+            having=wire_attributes.names(having, "having"),
+            sort_keys=wire_attributes.interval(sort_key_from, sort_key_before, "sort_key"),
+            limit=limit,
+        )
+        return 0 if limit == 0 else await self._session.run(reads.count_agents, request)
+
+    async def attribute_history(
+        self,
+        where: Attributes | None = None,
+        *,
+        names: Iterable[str] = (),
+        without: Iterable[str] = (),
+        users: Iterable[str] = (),
+        agent_id: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> list[AttributeHistory]:
+        """Find the agents that ever had an attribute, including removed ones.
+
+        It covers all agents that had an id, and what a fork inherited, but not erased or trimmed
+        attributes, nor agents that the user may not read. The first call after a node has started
+        reads every agent's attributes, and may take longer than the client's timeout. Later calls
+        with `where` or `users` use an index.
+
+        Args:
+            where: An agent must have had at least one of these values. Defaults to any attribute.
+            names: Further attributes whose past values to return, besides those in `where`.
+            without: An agent must never have had a non-empty value of any of these attributes. If
+                its name was reused, one such generation is enough, and the result has only that
+                one's attributes.
+            users: An agent also matches if it has had a user with one of these ids, under any name
+                that its writer used for users.
+            agent_id: Examine only this agent.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The agents in order of their ids.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+
+        Example:
+            ```python
+            await client.set_attributes("ticket-7", {"owner": "ada"})
+            await client.set_attributes("ticket-7", {"owner": "bo"})
+            (ticket,) = await client.tooling.attribute_history({"owner": "ada"})
+            assert ticket.values == {"owner": ["bo", "ada"]}
+            ```
+        """
+        request = self._scope.request(
+            state.ListAttributeHistoryRequest,
+            options,
+            where=wire_attributes.pairs(where, "where"),
+            names=wire_attributes.names(names, "names"),
+            without=wire_attributes.names(without, "without"),
+            users=text_search.checked_texts(users),
+            **({} if agent_id is None else {"agent_id": agent_id}),
+        )
+        return await self._session.run(reads.items, request, "agents")
+
+    async def find_memories(
+        self,
+        *,
+        names: Iterable[str] = (),
+        users: Iterable[str] = (),
+        threads: Iterable[str] = (),
+        agent_id: str = "",
+        key: str = "",
+        prefix: str = "",
+        unattributed: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> list[MemoryVersion]:
+        """Find the versions of memories that are tied to a person, as `statehousectl forget` does.
+
+        A memory is a key of an agent whose id begins with `store/`. Select by up to 32 `names`,
+        `users` and `threads`, or by `agent_id`, or by `unattributed`. Agents that the user may not
+        read are skipped. The node builds an index first, as for `attribute_history`.
+
+        Args:
+            names: A label of the memory's namespace, or its own key, is one of these.
+            users: The run that wrote the version named one of these users.
+            threads: One of these threads wrote the version.
+            agent_id: All writes to this agent, whatever its id, including erased ones.
+            key: With `agent_id`, only this key.
+            prefix: With `agent_id`, only the keys with this prefix.
+            unattributed: The writer named no user, and is no thread that can still be read.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The versions, without their values.
+
+        Raises:
+            InvalidRequestError: An argument is invalid, or they select in several ways.
+
+        Example:
+            ```python
+            await client.put("store/memories", "u7/:home", {"city": "Oslo"})
+            (version,) = await client.tooling.find_memories(names=["u7"])
+            assert version.key == "u7/:home"
+            ```
+        """
+        address = {"agent_id": agent_id, "key": key, "prefix": prefix}
+        request = self._scope.request(
+            state.FindMemoriesRequest,
+            options,
+            names=text_search.checked_texts(names),
+            users=text_search.checked_texts(users),
+            threads=text_search.checked_texts(threads),
+            unattributed=unattributed,
+            **{name: value for name, value in address.items() if value},
+        )
+        return await self._session.run(reads.items, request, "versions")
+
+    def find_agents_with_text(
+        self,
+        texts: str | Iterable[str],
+        where: Attributes | None = None,
+        *,
+        having: Iterable[str] = (),
+        sort_key_from: SortKey | None = None,
+        sort_key_before: SortKey | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> AsyncGenerator[AgentMatches, None]:
+        """Find the agents that have ever stored all of some texts, in the order of `find_agents`.
+
+        It searches the text that a node extracts from their values, on a follower if possible. It
+        ignores case, accents, Markdown and the punctuation between words. Whole words of an id or
+        of an attribute's value match too. An agent whose attributes change meanwhile may move
+        ahead of the search, and is then missed. Close the iterator to stop.
+
+        Args:
+            texts: Up to 32 texts. They may be in different values, but not in different
+                LangChain messages.
+            where: An agent must have every one of these values.
+            having: An agent must have some value of each of these attributes.
+            sort_key_from: Only agents with this sort key or a higher one.
+            sort_key_before: Only agents with a lower sort key.
+            **options: `stale`; see `ReadOptions`.
+
+        Yields:
+            About two pages a second, with only agents that the user may read.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+            UpgradeNeededError: The node is older than 0.7.0.
+        """
+        agents = state.AgentFilter(
+            where=wire_attributes.pairs(where, "where"),
+            having=wire_attributes.names(having, "having"),
+            sort_keys=wire_attributes.interval(sort_key_from, sort_key_before, "sort_key"),
+        )
+        request = self._scope.request(
+            state.FindTextRequest,
+            options,
+            texts=text_search.checked_texts(texts),
+            agents=agents,
+            history=True,
+            ignore_punctuation=True,
+            plain_only=True,
+        )
+        return self._session.iterate(text_search.pages_from_follower, request)
+
+    async def attach(
+        self,
+        agent_id: str,
+        attachments: Iterable[tuple[StateResult, bytes]],
+        **metadata: Unpack[MetadataFields],
+    ) -> list[str]:
+        """Replace the attachments of records that were read, unless they have changed since.
+
+        Each gets a new version with the same value and expiry time. `blame`, and the `written_by`
+        and `impact` of conversations, skip that version. Many records take several commits.
+
+        Args:
+            agent_id: The agent.
+            attachments: Pairs of a record and its new attachment; see `Attached`.
+            **metadata: The metadata of the commits, as in `begin_transaction`.
+
+        Returns:
+            The keys that got their attachment.
+
+        Raises:
+            TooLargeError: An attachment exceeds 256 KiB. Nothing was written.
+        """
+        claims = self._scope.write_claims()
+        attacher = Attacher(self._scope.namespace, agent_id, requests.metadata(**metadata), claims)
+        return await self._session.run(attacher.attach, attachments)
