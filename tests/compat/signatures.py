@@ -26,7 +26,7 @@ _PROVISIONAL_FEATURES = {
     "activity": "Statehouse.activity Activity ActivityLog RecentAgent RecentAgents RecentRun "
     "RecentRuns",
     "effects": "Statehouse.effect Statehouse.effects Effect EffectContext EffectError "
-    "EffectFailedError EffectResultError EffectUnknownError Effects",
+    "EffectFailedError EffectNotRecordedError EffectResultError EffectUnknownError Effects",
     "merges": "Statehouse.merge Merge MergeConflict MergeConflictError MergedKey "
     "UnrelatedAgentsError",
     "ownerships": "Statehouse.ownerships Transaction.own Ownership Ownerships",

@@ -14,7 +14,13 @@ from threading import Event
 
 import pytest
 from statehouse._calls import leases
-from statehouse.errors import EffectFailedError, EffectResultError, EffectUnknownError
+from statehouse.errors import (
+    EffectFailedError,
+    EffectNotRecordedError,
+    EffectResultError,
+    EffectUnknownError,
+    StaleOwnerError,
+)
 
 from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Statehouse, limits
 from tests.helpers.shifted_node import ShiftedNode
@@ -410,6 +416,50 @@ def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, a
     with pytest.raises(EffectUnknownError, match="taken over"):
         client.effect(agent_id, "r", "send", pause_and_send)
     assert list(sent.values()) == ["letter 1"]
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_second_result_is_in_the_error_and_not_in_the_log(client, agent_id, caplog, is_claimed):
+    def pause_and_order():
+        for lease in client.leases.list(agent_id):
+            client.leases.revoke(agent_id, lease.name)
+        client.effect(agent_id, "r", "order", lambda: "receipt-2", on_unknown="retry")
+        return "receipt-1"
+
+    def order():
+        if not is_claimed:
+            return client.effect(agent_id, "r", "order", pause_and_order)
+        with client.claim(agent_id) as claim:
+            return claim.client.effect(agent_id, "r", "order", pause_and_order)
+
+    with pytest.raises(EffectNotRecordedError, match="may have run twice") as raised:
+        order()
+    assert raised.value.result == "receipt-1"
+    assert isinstance(raised.value.__cause__, StaleOwnerError) == is_claimed
+    assert caplog.text.count("may have run twice") == 1
+    assert "receipt-" not in caplog.text + str(raised.value)
+    versions = [version.value for version in client.history(agent_id, "effects/r/order")]
+    assert [version.get("result") for version in versions] == [None, None, "receipt-2"]
+
+
+def test_outcome_that_arrives_just_before_a_retry_is_returned(client, agent_id):
+    bank = Bank()
+    interrupt(client, agent_id)
+    (effect,) = client.effects.list_unknown(agent_id)
+
+    def find_nothing():
+        client.effects.resolve(agent_id, effect, result="late")
+
+    assert client.effect(agent_id, "r", "charge", bank.charge, on_unknown=find_nothing) == "late"
+    assert bank.charges == []
+
+
+@pytest.mark.parametrize("suffix", ["", "\n\x00\x7f\x85" + "🙂" * 500], ids=["plain", "no_name"])
+def test_lease_is_held_under_the_actor(client, agent_id, suffix):
+    def holder():
+        return client.leases.list(agent_id)[0].holder
+
+    assert client.effect(agent_id, "r", "look", holder, actor=f"anna{suffix}").startswith("anna")
 
 
 def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):

@@ -65,6 +65,7 @@ from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
+from statehouse._values.formatting import counted
 from statehouse._values.options import unknown_option_error
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
@@ -1386,7 +1387,8 @@ class AsyncStatehouse:
 
         This is optimistic concurrency control: the commit fails if anything that was read through
         the transaction has changed, and `fn` runs again in a new transaction. It must therefore
-        have no side effects.
+        have no side effects. For a counter or a budget that many workers share, use `increment`,
+        which never conflicts.
 
         Args:
             fn: An async function that takes the transaction.
@@ -1407,14 +1409,14 @@ class AsyncStatehouse:
 
         Example:
             ```python
-            async def spend(tx):
-                budget = await tx.get("scout", "budget", default=10)
-                if budget == 0:
+            async def ship(tx):
+                if await tx.get("order/7", "status") != "paid":
                     return False
-                tx.put("scout", "budget", budget - 1)
+                tx.put("order/7", "status", "shipped")
                 return True
 
-            assert await client.transact(spend)
+            await client.put("order/7", "status", "paid")
+            assert await client.transact(ship)
             ```
         """
         timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
@@ -1430,10 +1432,10 @@ class AsyncStatehouse:
                 return result
             except CursorMovedError:
                 raise  # Retrying cannot help: the subscription's position is out of date.
-            except ConflictError:
+            except ConflictError as error:
                 pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
                 if pause_s is None:
-                    raise
+                    raise _gave_up(error, retry.attempts_made) from error
             await self._session.pause(pause_s)
 
     # -- Undo -------------------------------------------------------------------------------------
@@ -2388,7 +2390,8 @@ class AsyncStatehouse:
                 recorded and re-raised, and leaves the outcome unknown.
             ttl: How long after a worker's crash another one may continue, in seconds or as a
                 timedelta. Under a claim, it is at most the claim's TTL.
-            actor: Who performs it. Under a claim, it defaults to the claim's holder.
+            actor: Who performs it, and holds its lease. Under a claim, it defaults to the claim's
+                holder.
             reason: Why. Defaults to the names of the effect and its run.
             caused_by: The commit_ts of each commit that led to it, such as an approval.
 
@@ -2397,11 +2400,14 @@ class AsyncStatehouse:
 
         Raises:
             EffectFailedError: This attempt or an earlier one raised one of `failures`.
+            EffectNotRecordedError: The action returned, but its result could not be recorded, so
+                it may have run twice. The error has the `result`.
             EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `effects.resolve`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
+            StaleOwnerError: The claim was lost, or another client has claimed the agent.
 
         Example:
             ```python
@@ -2591,6 +2597,15 @@ class AsyncClaim(AsyncLease):
         """
         scope = self._parent._scope
         return self._parent._with_scope(replace(scope, claims=(*scope.claims, self)))
+
+
+def _gave_up(last: ConflictError, attempts: int) -> ConflictError:
+    """Return the error of a `transact` that ran out of attempts or time."""
+    return ConflictError(
+        f"transact gave up after {counted(attempts, 'attempt')}; {last}. If many writers share a"
+        " counter or a budget, use `increment`, which never conflicts",
+        last.conflicts,
+    )
 
 
 def _revert_conflict(error: ConflictError, commit_ts: int) -> ConflictError:

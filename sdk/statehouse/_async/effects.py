@@ -8,6 +8,7 @@ than from its current value; see docs/design/client.md#effects.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -28,6 +29,7 @@ from statehouse._wire import commits, requests
 from statehouse.errors import (
     ConflictError,
     EffectFailedError,
+    EffectNotRecordedError,
     EffectResultError,
     EffectUnknownError,
     InvalidRequestError,
@@ -40,6 +42,8 @@ from statehouse.models.history import Lineage
 from statehouse.models.leases import HeldLease
 from statehouse.models.state import StateResult
 
+_log = logging.getLogger("statehouse")
+
 Action = Callable[[], Any] | Callable[[EffectContext], Any]
 OnUnknown = Literal["retry"] | Action | None
 
@@ -50,6 +54,7 @@ RESOLVED_METADATA: Final = "effect.resolved"
 """A metadata key in the commit of an outcome that was entered with `resolve`."""
 
 _ERROR_CHARACTERS_MAX: Final = 2000
+_HOLDER_CHARACTERS_MAX: Final = limits.NAME_BYTES_MAX // 4
 
 _UNFINISHED_ACTION: Final = (
     "The action was called, so the effect's outcome stays unknown; if it did nothing before"
@@ -167,7 +172,10 @@ class EffectStore:
         # After a crash, the next owner of a claim must not wait longer for the effect's lease.
         ttl_us = requests.checked_us(ttl, "ttl", limits.LEASE_TTL_US_MIN, limits.LEASE_TTL_US_MAX)
         ttl = min([ttl_us / 1e6, *(claim.ttl for claim in claims)])
-        lease = AsyncLease(self._session, self._scope, self._agent_id, effect.record_key, ttl)
+        holder = _holder_name(self._metadata.actor)
+        lease = AsyncLease(
+            self._session, self._scope, self._agent_id, effect.record_key, ttl, holder=holder
+        )
         await lease.acquire()
         try:
             with self._session.keep_alive(leases.renew, lease, *claims):
@@ -306,8 +314,26 @@ class EffectStore:
                     return await self._write(_completed_record(effect, found), read_at), found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
-        intent = await self._write(effect, read_at, lease)
-        context = EffectContext(effect.idempotency_key, lease.token)
+        try:
+            intent = await self._write(effect, read_at, lease)
+        except EffectUnknownError:
+            # A worker that lost the lease may just have recorded its outcome.
+            recorded, _ = await self.find(effect)
+            if recorded is None or not recorded.has_ended:
+                raise
+            _check_arguments(recorded, effect)
+            return recorded, recorded.result
+        return await self._perform(intent, action, failures, lease)
+
+    async def _perform(
+        self,
+        intent: Effect,
+        action: Action,
+        failures: tuple[type[Exception], ...],
+        lease: HeldLease,
+    ) -> tuple[Effect, Any]:
+        """Call the action of an attempt that has begun, and record how it ended."""
+        context = EffectContext(intent.idempotency_key, lease.token)
         try:
             result = await self._call(action, context)
         except failures as error:
@@ -322,11 +348,30 @@ class EffectStore:
             raise
         callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
         # The action has run, so a cancellation must not lose its outcome.
-        record = await self._session.shield(self._finish(_completed_record(intent, result)))
+        record = await self._session.shield(self._record_result(intent, result))
         return record, result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:
         return await self._session.outcome_of(context.call(function))
+
+    async def _record_result(self, intent: Effect, result: Any) -> Effect:
+        """Record what the action returned, or else hand it to the caller in an error."""
+        try:
+            return await self._finish(_completed_record(intent, result))
+        except StatehouseError as cause:
+            message = (
+                f"the action of {intent} in agent {self._agent_id!r} returned, but recording its"
+                " result failed, so it may have run twice, or may run again. Keep the `result` of"
+                " the EffectNotRecordedError, and check the external service for a duplicate."
+                f" The cause: {cause}"
+            )
+            # A caller that was cancelled never sees the error. The result may be confidential.
+            _log.warning("%s", message)
+            error = EffectNotRecordedError(message, intent)
+            if isinstance(cause, EffectUnknownError) and cause.effect.commit_ts != intent.commit_ts:
+                error.effect = cause.effect  # The record of the attempt that took over.
+            error.result = result
+            raise error from cause
 
     async def _finish(self, final_record: Effect) -> Effect:
         """Record the outcome of our attempt. It does not need the lease: the action has run."""
@@ -367,6 +412,12 @@ class EffectStore:
                 "again to read its current state",
                 effect,
             ) from error
+
+
+def _holder_name(actor: str) -> str | None:
+    """Return an actor as a lease's holder, which must be short and have no control characters."""
+    start = actor[:_HOLDER_CHARACTERS_MAX]
+    return "".join(character if character.isprintable() else " " for character in start) or None
 
 
 def _more_definite(earlier: Effect | None, later: Effect | None) -> Effect | None:

@@ -260,8 +260,9 @@ class TestTransact:
             runs.append(1)
             tx.write("a", "k", 1, if_version=99)
 
-        with pytest.raises(ConflictError):
+        with pytest.raises(ConflictError, match=r"after 3 attempts.*/a/k: .*`increment`") as raised:
             client.transact(always_conflicts, attempts=3)
+        assert [conflict.key for conflict in raised.value.conflicts] == ["k"]
         assert len(runs) == 3
 
     def test_gives_up_after_the_timeout(self, client):
