@@ -332,3 +332,23 @@ def test_one_scan_finds_the_readers_of_several_keys(client):
     for also in ([("old", "limit", 0)], ["old"], [("old", "limit", 1)] * 1025):
         with pytest.raises(InvalidRequestError):
             client.impact("policy", "limit", also=also)
+
+
+def test_the_cli_names_the_writes_to_every_agent_and_marks_cuts(server, client, capsys):
+    client.put("board", "finding/17", 9000)
+    with client.begin_transaction() as tx:
+        tx.put("board", "finding/83", tx.get("board", "finding/17"))
+        for number in range(6):
+            tx.put("team", f"task/{number}", "done")
+        tx.put("archive", "copy", 9000, namespace=f"{client.namespace}-2")
+    with client.begin_transaction() as tx:
+        for number in range(12):
+            tx.put(f"worker-{number}", "note", tx.get("board", "finding/17"))
+    options = ["--address", server.url, "--namespace", client.namespace]
+    assert run([*options, "impact", "board", "finding/17"]) == 0
+    printed = capsys.readouterr().out
+    assert "agent=board  wrote finding/83" in printed
+    assert "agent=team  wrote task/0, task/1, task/2, task/3 and 2 more" in printed
+    assert f"agent=archive  namespace={client.namespace}-2  wrote copy" in printed
+    assert printed.count("wrote note") == 10
+    assert "and to 2 more agents" in printed

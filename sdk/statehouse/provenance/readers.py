@@ -80,11 +80,18 @@ async def describe_readers(client: AsyncStatehouse, readers: Sequence[AgentCommi
 
 
 async def _written_in_commit(client: AsyncStatehouse, reader: AgentCommit) -> list[Read]:
-    scoped = client.with_options(namespace=reader.namespace)
-    event = await event_at(scoped, reader.commit_ts, reader.agent_id)
-    if event is None:
-        return []
-    return versions_written_by(event)
+    """Return a commit's writes. One request covers a namespace, if the caller may read it all."""
+    written: list[Read] = []
+    covered: set[tuple[str, str]] = set()
+    for namespace, agent_id in ((reader.namespace, reader.agent_id), *reader.other_agents):
+        if (namespace, agent_id) in covered:
+            continue
+        scoped = client.with_options(namespace=namespace)
+        event = await event_at(scoped, reader.commit_ts, agent_id)
+        if event is not None:
+            covered.update((namespace, operation.agent_id) for operation in event.operations)
+            written += versions_written_by(event)
+    return written
 
 
 async def _turn_of(

@@ -567,6 +567,7 @@ async def agent_commit(
     for operation in visible:
         if operation.namespace == namespace and operation.agent_id == agent_id and operation.key:
             keys.append(operation.key)
+    written = {(operation.namespace, operation.agent_id) for operation in visible if operation.key}
     return AgentCommit(
         namespace=namespace,
         agent_id=agent_id,
@@ -574,6 +575,7 @@ async def agent_commit(
         committed_at=cast("datetime", commit.committed_at),
         metadata=commit.metadata,
         keys=tuple(keys),
+        other_agents=tuple(sorted(written - {(namespace, agent_id)})),
     )
 
 
