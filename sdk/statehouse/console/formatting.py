@@ -16,7 +16,12 @@ from statehouse._values.formatting import span
 from statehouse.conversations import Placeholder
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
-from statehouse.models.events import Operation, format_operation_value
+from statehouse.models.events import (
+    LeaseChange,
+    Operation,
+    format_operation_value,
+    format_system_change,
+)
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
@@ -176,9 +181,9 @@ def is_cut(value: Any) -> bool:
 def operation_text(operation: Operation) -> str:
     """Return an operation's key and what `replay` says of its value, if that was read."""
     if operation.system_change is not None:
-        return str(operation.system_change)
+        return format_system_change(operation)
     if operation.deleted:
-        return f"{operation.key} deleted"
+        return f"{operation.key} {'expired' if operation.action == 'expire' else 'deleted'}"
     if is_cut(operation.value) and not operation.value.start:
         return operation.key
     return f"{operation.key} {format_operation_value(operation)}"
@@ -234,6 +239,16 @@ def hue(name: str) -> str:
     return f"h{sum(name.encode()) % HUE_COUNT}" if name else "anonymous"
 
 
+def has_author(event: ReplayEvent) -> bool:
+    """Return whether to say who made a commit. Expiries and leases normally have no actor."""
+    if event.metadata.actor or event.user or not event.operations:
+        return True
+    return not all(
+        operation.action == "expire" or isinstance(operation.system_change, LeaseChange)
+        for operation in event.operations
+    )
+
+
 def headline(event: ReplayEvent) -> str:
     """Return the reason for a commit, or a summary of its operations if it has none."""
     if event.metadata.reason:
@@ -242,7 +257,7 @@ def headline(event: ReplayEvent) -> str:
         return "no changes to this agent"
     first, other_count = event.operations[0], len(event.operations) - 1
     verb = "deleted" if first.deleted else "wrote"
-    label = str(first.system_change) if first.system_change else f"{verb} {first.key}"
+    label = format_system_change(first) if first.system_change else f"{verb} {first.key}"
     return f"{label} and {other_count} more" if other_count else label
 
 

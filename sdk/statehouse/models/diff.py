@@ -10,6 +10,7 @@ from itertools import islice, starmap
 from os.path import commonprefix
 from typing import Any, Final, Literal
 
+from statehouse._values.alignment import shifted_edits
 from statehouse._values.codec import Preview, step_text
 from statehouse._values.formatting import (
     SUMMARY_WIDTH_MAX,
@@ -89,13 +90,22 @@ def json_diff(before: Any, after: Any) -> tuple[FieldChange, ...]:
     return tuple(starmap(_field_change, _differences(before, after)))
 
 
+def readable_changes(before: Any, after: Any) -> Iterator[FieldChange]:
+    """Compare two values for a person, leaving out the items of a list that only shifted.
+
+    A removed item has its old index, and any other its new one. So unlike those of `json_diff`,
+    these changes cannot be applied in order.
+    """
+    return starmap(_field_change, _differences(before, after, align_lists=True))
+
+
 def first_changes(before: Any, after: Any, count: int) -> tuple[tuple[FieldChange, ...], int]:
-    """Return the first `count` changes of `json_diff`, and the number of the others.
+    """Return the first `count` of `readable_changes`, and the number of the others.
 
     The others get no path. All paths together can be far larger than the values, because each
     repeats the names of the fields around it.
     """
-    differences = _differences(before, after)
+    differences = _differences(before, after, align_lists=True)
     changes = tuple(starmap(_field_change, islice(differences, count)))
     return changes, sum(1 for _ in differences)
 
@@ -108,6 +118,8 @@ _FIELDS_NAMED_MAX: Final = 4
 _SIDE_WIDTH_MIN: Final = 24
 """A value that is cut shorter than this says too little to be worth its room."""
 _CONTEXT_CHARS: Final = 8
+_ALIGNED_DEPTH_MAX: Final = 8
+"""Deeper lists are compared by index, because aligning a list reads all that is nested in it."""
 
 
 def format_write(before: Any, after: Any) -> str:
@@ -140,10 +152,11 @@ def shows_changes(before: Any, after: Any) -> bool:
 def _changes_line(before: Any, after: Any) -> str:
     """List the changes that fit one line, and name the fields that have the others.
 
-    Outer and short changes get their room first. Otherwise a rewritten note, or a list whose items
-    all moved by one, would push `status: "paid" -> "shipped"` off the line.
+    Outer and short changes get their room first. Otherwise a rewritten note, or a list that was
+    sorted, would push `status: "paid" -> "shipped"` off the line. What a list gained comes before
+    what it lost, but one lost item may exceed the room, so that a move shows both of its ends.
     """
-    differences = list(_differences(before, after))
+    differences = list(_differences(before, after, align_lists=True))
     if not differences:
         # A credential may have changed, which is redacted on both sides.
         return "(no visible change)"
@@ -152,9 +165,10 @@ def _changes_line(before: Any, after: Any) -> str:
     )
     shown: dict[int, str] = {}
     room = SUMMARY_WIDTH_MAX
+    first_lost = next((at for at in candidates if _is_lost_item(*differences[at])), None)
     for position in candidates:
         text = _fitted_text(_field_change(*differences[position]), room)
-        if len(text) <= room or not shown:
+        if len(text) <= room or not shown or position == first_lost:
             shown[position] = text
             room -= len(text) + len(", ")
     parts = [shown[position] for position in sorted(shown)]
@@ -167,8 +181,12 @@ def _changes_line(before: Any, after: Any) -> str:
     return ", ".join(parts)
 
 
-def _rank(steps: tuple[str | int, ...], old: Any, new: Any) -> tuple[int, int]:
-    return len(steps), len(str(old)) + len(str(new))
+def _rank(steps: tuple[str | int, ...], old: Any, new: Any) -> tuple[int, bool, int]:
+    return len(steps), _is_lost_item(steps, old, new), len(str(old)) + len(str(new))
+
+
+def _is_lost_item(steps: tuple[str | int, ...], _old: Any, new: Any) -> bool:
+    return new is ABSENT and isinstance(steps[-1], int)
 
 
 def _fitted_text(change: FieldChange, room: int) -> str:
@@ -213,7 +231,9 @@ def same(left: Any, right: Any) -> bool:
     return next(_differences(left, right), None) is None
 
 
-def _differences(before: Any, after: Any) -> Iterator[tuple[tuple[str | int, ...], Any, Any]]:
+def _differences(
+    before: Any, after: Any, *, align_lists: bool = False
+) -> Iterator[tuple[tuple[str | int, ...], Any, Any]]:
     """Yield the path, old value and new value of each difference."""
     # Iterative, because values may be nested deeper than the recursion limit.
     pending: list[tuple[tuple[str | int, ...], Any, Any]] = [((), before, after)]
@@ -223,7 +243,8 @@ def _differences(before: Any, after: Any) -> Iterator[tuple[tuple[str | int, ...
         if isinstance(old, dict) and isinstance(new, dict):
             pairs = _fields(old, new)
         elif isinstance(old, list) and isinstance(new, list):
-            pairs = _items(old, new)
+            is_aligned = align_lists and len(steps) <= _ALIGNED_DEPTH_MAX
+            pairs = _aligned_items(old, new) if is_aligned else _items(old, new)
         elif not _same_leaf(old, new):
             yield steps, old, new
         for step, (left, right) in reversed(pairs):
@@ -244,6 +265,25 @@ def _items(old: list[Any], new: list[Any]) -> list[tuple[int, tuple[Any, Any]]]:
     pairs = [(index, (old[index], new[index])) for index in range(common)]
     pairs += [(index, (old[index], ABSENT)) for index in reversed(range(common, len(old)))]
     pairs += [(index, (ABSENT, new[index])) for index in range(common, len(new))]
+    return pairs
+
+
+def _aligned_items(old: list[Any], new: list[Any]) -> list[tuple[int, tuple[Any, Any]]]:
+    """Pair list items so that those which only shifted are left out."""
+    try:
+        # Unlike `==`, `repr` tells 1, 1.0 and True apart.
+        edits = shifted_edits(list(map(repr, old)), list(map(repr, new)))
+    except RecursionError:
+        edits = None
+    if edits is None:
+        return _items(old, new)
+    pairs = []
+    for old_index, new_index in edits:
+        old_item = ABSENT if old_index is None else old[old_index]
+        if new_index is not None:
+            pairs.append((new_index, (old_item, new[new_index])))
+        elif old_index is not None:
+            pairs.append((old_index, (old_item, ABSENT)))
     return pairs
 
 
@@ -357,7 +397,7 @@ def _key_lines(change: KeyChange) -> Iterator[str]:
     before, after = change.before, change.after
     if before is not None and after is not None:
         yield f"{sign} {key}  v{before.version} -> v{after.version}"
-        for field in change.fields:
+        for field in readable_changes(before.value, after.value):
             yield f"    {field}"
         return
     record = before or after

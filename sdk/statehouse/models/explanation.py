@@ -14,7 +14,14 @@ from statehouse._values.formatting import (
     format_value_summary,
     one_line,
 )
-from statehouse.models.events import Metadata, Operation, Read, ReadRange, format_metadata
+from statehouse.models.events import (
+    Metadata,
+    Operation,
+    Read,
+    ReadRange,
+    format_metadata,
+    format_system_change,
+)
 from statehouse.models.state import Model, StateResult
 
 
@@ -240,7 +247,7 @@ class Tree:
 
     def _write_text(self, write: Operation, commit: ExplainedCommit) -> str:
         if write.system_change is not None:
-            return one_line(str(write.system_change))
+            return one_line(format_system_change(write))
         version = Read(write.namespace, write.agent_id, write.key, write.version, commit.commit_ts)
         if _is_hidden(version):
             return f"changed {_names([version])}"

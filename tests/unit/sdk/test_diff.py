@@ -6,8 +6,17 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._values.alignment import shifted_edits
 from statehouse._wire.decode import diff_of
-from statehouse.models.diff import ABSENT, Diff, KeyChange, format_write, json_diff, same
+from statehouse.models.diff import (
+    ABSENT,
+    Diff,
+    KeyChange,
+    format_write,
+    json_diff,
+    readable_changes,
+    same,
+)
 from statehouse.models.state import StateResult
 from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
@@ -217,8 +226,69 @@ def test_a_write_is_described_by_its_value_or_its_changes(before, after, expecte
 
 def test_long_and_many_changes_do_not_hide_a_short_one():
     before = {"note": "a" * 500, "log": list(range(100)), "status": "paid"}
-    after = {"note": "b" * 500, "log": list(range(1, 101)), "status": "shipped"}
+    after = {"note": "b" * 500, "log": list(range(100, 200)), "status": "shipped"}
     line = format_write(before, after)
     assert line.startswith('note: "aaa')
     assert line.endswith('status: "paid" -> "shipped", and 100 more in log')
     assert len(line) < 150
+
+
+def test_a_moved_item_is_two_changes_in_text_and_is_compared_by_index_in_json():
+    tasks = [f"task-{number}" for number in range(30)]
+    before, after = {"open": tasks, "done": []}, {"open": tasks[1:], "done": tasks[:1]}
+    assert format_write(before, after) == '- open[0]: "task-0", + done[0]: "task-0"'
+    change = KeyChange("plan", result(before), result(after, 2))
+    assert diff(change).lines()[1:] == ['    - open[0]: "task-0"', '    + done[0]: "task-0"']
+    assert len(change.to_dict()["fields"]) == 31
+
+
+@pytest.mark.parametrize("step", [1, 2])
+def test_a_window_of_long_messages_shows_a_new_one(step):
+    messages = [{"role": "user", "text": f"message {number} {LONG}"} for number in range(10)]
+    line = format_write(messages[:8], messages[step : 8 + step])
+    assert line.startswith("- [0]: ")
+    assert f'+ [{8 - step}]: {{"role":"user","text":"message 8' in line
+    assert len(line) < 200
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ([1, 2, 3], [0, 1, 2, 3], ["+ [0]: 0"]),
+        ([1, 2, 3, 4, 5], [2, 3, 5], ["- [0]: 1", "- [3]: 4"]),
+        ([0, 1, 0, 2], [1, 0, 2, 0], ["- [0]: 0", "+ [3]: 0"]),
+        ([0, 5, 6, 1], [5, 6, True], ["- [0]: 0", "~ [2]: 1 -> true"]),
+        ([0, 1], [1, 2], ["~ [0]: 0 -> 1", "~ [1]: 1 -> 2"]),
+    ],
+)
+def test_items_that_only_shifted_are_left_out(before, after, expected):
+    assert list(map(str, readable_changes(before, after))) == expected
+
+
+@given(st.lists(leaves), st.lists(leaves))
+def test_readable_changes_account_for_the_whole_new_list(before, after):
+    changes = list(readable_changes(before, after))
+    removed = {change.steps[0] for change in changes if change.kind == "removed"}
+    rebuilt = [item for index, item in enumerate(before) if index not in removed]
+    for change in changes:
+        if change.kind == "added":
+            rebuilt.insert(change.steps[0], change.after)
+        elif change.kind == "changed":
+            rebuilt[change.steps[0]] = change.after
+    assert json.dumps(rebuilt) == json.dumps(after)
+
+
+@pytest.mark.parametrize("distinct", [2, 100, 10_000])
+def test_aligning_compares_each_item_a_bounded_number_of_times(distinct):
+    class Item(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+        comparisons = 0
+
+        def __eq__(self, other):
+            Item.comparisons += 1
+            return super().__eq__(other)
+
+    items = [Item(number % distinct) for number in range(10_000)]
+    shifted_edits(items, sorted(items, reverse=True))
+    assert 0 < Item.comparisons < 12 * len(items)

@@ -9,6 +9,7 @@ import pytest
 from statehouse.models.events import (
     ErasureChange,
     LabelChange,
+    LeaseChange,
     Metadata,
     Operation,
     RemovalChange,
@@ -223,3 +224,9 @@ def test_state_hash_separates_keys_from_values():
 
 def test_state_hash_accepts_unpaired_surrogates():
     assert state_hash(snapshot_with("\ud800"))
+
+
+def test_an_expired_lease_differs_from_a_released_one():
+    released = Operation("", None, 2, system_change=LeaseChange("map", "", 0))
+    lines = pretty(released, replace(released, action="expire"))
+    assert [line.split("  ")[-1] for line in lines] == ["lease map ended", "lease map expired"]
