@@ -237,3 +237,23 @@ def test_health_needs_no_login_and_follows_the_cluster(secure, replicas):
     eventually(lambda: statuses() == [503, 503])
     secure.start(node)
     eventually(lambda: statuses() == [200, 200])
+
+
+def test_pages_name_the_login_beside_the_claimed_actor(secure, replicas):
+    secure.create_user("cleo", roles=["writer"])
+    with secure.client("cleo") as cleo:
+        cleo.put("policy", "limit", 9, actor="cleo")
+        with cleo.begin_transaction(actor="login=grace", run_id="approving") as tx:
+            tx.put("loan", "approval", tx.get("policy", "limit"))
+    cookie = log_in(replicas[0], secure.create_user("auditor", roles=["reader"]))
+    for path in (
+        "/agents",
+        "/agent?id=loan",
+        "/key?id=loan&key=approval",
+        "/impact?id=policy&key=limit",
+        "/run?run=approving",
+    ):
+        text = text_of(replicas[0].request(path, cookie=cookie).body.decode())
+        assert r"login=cleo login\=grace" in text, path
+        assert "login=grace" not in text
+        assert "login=cleo cleo" not in text

@@ -197,6 +197,8 @@ def _erasure_of(row: history.ErasureRecord) -> ErasureRecord:
         prefix=row.prefix,
         removed=row.removed,
         reason=row.reason,
+        login=row.login,
+        actor=row.actor if row.login else "",
         covers_epoch=row.covers_epoch,
         covers_commit_ts=row.covers_commit_ts,
     )

@@ -1,6 +1,6 @@
 """The entries of the erasure log. Both the client and `statehoused restore` use them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
@@ -27,6 +27,8 @@ class ErasureRecord:
         reason: The reason recorded with the erasure.
         covers_epoch: The epoch of `covers_commit_ts`, as in a fencing token.
         covers_commit_ts: The last commit whose values are erased.
+        login: The authenticated user, or empty if the node did not require authentication.
+        actor: With a `login`, who erased as stated by the client.
     """
 
     commit_ts: int
@@ -39,6 +41,9 @@ class ErasureRecord:
     reason: str
     covers_epoch: int
     covers_commit_ts: int
+    # A log may have one erasure with and without these, because 0.9.0 did not write them.
+    login: str = field(default="", compare=False)
+    actor: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)

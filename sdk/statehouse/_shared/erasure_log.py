@@ -59,7 +59,11 @@ class _Line:
 
 def encode(export: ErasureExport, previous: str = "") -> bytes:
     """Return the line that holds an export, given the checksum of the line that it continues."""
-    fields = msgspec.json.encode(export)[1:-1]
+    document = msgspec.to_builtins(export)
+    for erasure in document["erasures"]:
+        if not erasure["login"]:
+            del erasure["login"], erasure["actor"]
+    fields = msgspec.json.encode(document)[1:-1]
     content = b'%b%b,"previous":"%b"' % (_LINE_START, fields, previous.encode())
     return b'%b,"sha256":"%b","continued":0}\n' % (content, sha256(content).hexdigest().encode())
 

@@ -246,7 +246,9 @@ def _blame_of(message: history_pb2.KeyBlame) -> history.KeyBlame:
 def _explained_of(message: history_pb2.ExplainedCommit) -> explanation.ExplainedCommit:
     event = message.event
     is_trimmed = event.trimmed_from > 0
-    return to_model(explanation.ExplainedCommit, message, event, trimmed=is_trimmed)
+    return to_model(
+        explanation.ExplainedCommit, message, event, trimmed=is_trimmed, login=event.user
+    )
 
 
 def _label_of(message: history_pb2.Label) -> history.Label:

@@ -13,10 +13,11 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse._values.formatting import format_ts
+from statehouse._values.formatting import format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
+from statehouse.models.events import format_author
 
 
 @click.group()
@@ -321,9 +322,9 @@ def audit(settings: Settings) -> None:
         lambda event: (
             format_ts(event.committed_at),
             event.commit_ts,
-            event.user or event.metadata.actor,
+            "  ".join(format_author(event.metadata.actor, event.login)),
             "; ".join(str(operation.system_change) for operation in event.operations),
-            event.metadata.reason,
+            one_line(event.metadata.reason),
         ),
         empty="The audit log is empty.",
     )

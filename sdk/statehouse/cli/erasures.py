@@ -31,7 +31,7 @@ def erasures(settings: Settings, target: str, follow: bool) -> None:
     """Export all erasures, for `statehoused restore --erased`.
 
     LOG is a file to append to, or an s3://, gs:// or az:// URL to write objects under. It defaults
-    to stdout. The export covers all namespaces, and has names and reasons but no values.
+    to stdout. The export covers all namespaces, and has names, logins and reasons but no values.
 
     The command is safe to repeat, and to run twice at once. With --follow, it waits out failures of
     the cluster and of the object store, and exits if the cluster is replaced by a restore. It

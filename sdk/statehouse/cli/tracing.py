@@ -10,7 +10,7 @@ import click
 
 from statehouse import conversations, provenance
 from statehouse._search.text import text_of
-from statehouse._values.formatting import counted, format_ts, one_line
+from statehouse._values.formatting import counted, format_login, format_ts, one_line
 from statehouse.cli import output, questions
 from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Point, Settings, at_option, command, key_address
@@ -18,6 +18,7 @@ from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
 from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, is_copy_incomplete
 from statehouse.conversations.users import no_user_notice
 from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.models.events import claimed_actor
 from statehouse.provenance import (
     Appearance,
     Copy,
@@ -380,8 +381,9 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     if origin.thread:
         parts.append(f"thread={origin.thread}")
     parts += [f"user={user}" for user in origin.users]
-    if origin.actor:
-        parts.append(f"actor={origin.actor}")
+    parts = [*map(one_line, parts), *format_login(origin.login)]
+    if actor := claimed_actor(origin.actor, origin.login):
+        parts.append(f"actor={one_line(actor)}")
     if origin.is_guess:
         yield 'origin: unknown; perhaps here. Answer the questions marked "may be the source"'
     elif origin.kind == "model" and origin.reads:
@@ -391,7 +393,7 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
         yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"
     else:
         yield f"origin: {_ORIGINS[origin.kind]}"
-    yield f"  {one_line('  '.join(parts))}"
+    yield f"  {'  '.join(parts)}"
     is_the_question = origin.message is not None and origin.message.text == origin.question
     if origin.question and origin.kind != "message" and not is_the_question:
         yield f"  after user: {excerpt(origin.question)}"

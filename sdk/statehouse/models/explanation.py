@@ -42,6 +42,7 @@ class ExplainedCommit(Model):
         trimmed: Whether retention removed its details.
         linked: The causes that it referred to by key prefix (see `Transaction.link`), such as the
             step that made a store write. They may have committed after it.
+        login: The authenticated user, or empty if the node did not require authentication.
     """
 
     commit_ts: int
@@ -54,6 +55,7 @@ class ExplainedCommit(Model):
     ranges: tuple[ReadRange, ...] = ()
     trimmed: bool = False
     linked: tuple[int, ...] = ()
+    login: str = ""
 
     def to_dict(self) -> dict[str, Any]:
         """Return the commit as a JSON-compatible dict."""
@@ -337,5 +339,5 @@ def _names(reads: Sequence[Read]) -> str:
 def _commit_text(commit: ExplainedCommit) -> str:
     if commit.trimmed:
         return f"{commit.commit_ts} (trimmed)"
-    attribution = format_metadata(commit.metadata)
+    attribution = format_metadata(commit.metadata, commit.login)
     return "  ".join([str(commit.commit_ts), format_ts(commit.committed_at), *attribution])

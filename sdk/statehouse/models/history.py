@@ -28,6 +28,7 @@ class KeyVersion(Model):
             removed.
         attached: Whether `attach` made this version. The node checked that it has the value of the
             version before it.
+        login: The authenticated user, or empty if the node did not require authentication.
     """
 
     value: Any
@@ -42,6 +43,7 @@ class KeyVersion(Model):
     erased: bool = False
     trimmed: bool = False
     attached: bool = False
+    login: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,7 @@ class FieldBlame(Model):
         txn_id: The transaction's id.
         metadata: The transaction's metadata.
         agent_id: The agent that was written to.
+        login: The authenticated user, or empty if the node did not require authentication.
     """
 
     field: str
@@ -65,6 +68,7 @@ class FieldBlame(Model):
     txn_id: str
     metadata: Metadata
     agent_id: str
+    login: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,6 +69,8 @@ class Model:
         result: dict[str, Any] = {}
         for name in names:
             value = getattr(self, name)
+            if name == "login" and not value:
+                continue  # The node did not require authentication.
             result |= value_to_dict(value) if name == "value" else {name: as_json(value)}
         return result
 

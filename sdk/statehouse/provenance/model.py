@@ -148,6 +148,7 @@ class TextOrigin(Model):
         is_guess: Whether it rests on a judge's verdicts, or merely has the traced words. Those
             sentences count as `unchecked`, so it is `unknown` until a person has decided them.
         call: If `message` is a tool's result, the call with its arguments, if that is stored.
+        login: For a write outside any thread, its authenticated user, if it has one.
     """
 
     kind: OriginKind
@@ -164,6 +165,7 @@ class TextOrigin(Model):
     unchecked: int = 0
     is_guess: bool = False
     call: ToolCall | None = None
+    login: str = ""
 
 
 @dataclass(frozen=True, slots=True)

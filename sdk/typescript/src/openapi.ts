@@ -1192,6 +1192,7 @@ export interface components {
             committed_at: string;
             distance: number;
             linked: number[];
+            login?: string;
             metadata: components["schemas"]["Metadata"];
             operations: components["schemas"]["EventOperation"][];
             ranges: components["schemas"]["ReadRange"][];
@@ -1248,6 +1249,7 @@ export interface components {
             commit_ts: number;
             committed_at: string;
             keys: string[];
+            login?: string;
             metadata: components["schemas"]["Metadata"];
             namespace: string;
             read: components["schemas"]["Read"] | null;
@@ -1735,6 +1737,7 @@ export interface components {
             is_guess: boolean;
             /** @enum {unknown} */
             kind: "message" | "model" | "tool" | "unknown" | "write";
+            login?: string;
             message: components["schemas"]["Message"] | null;
             namespace: string;
             other_writes: components["schemas"]["MemoryVersion"][];

@@ -576,6 +576,7 @@ async def agent_commit(
         metadata=commit.metadata,
         keys=tuple(keys),
         other_agents=tuple(sorted(written - {(namespace, agent_id)})),
+        login=commit.login,
     )
 
 

@@ -317,5 +317,6 @@ def _describe(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, 
         "change": event.commit_ts,
         "when": event.committed_at and event.committed_at.isoformat(),
         "by": event.metadata.actor,
+        **({"login": event.login} if event.login else {}),
         "reason": event.metadata.reason or next(filter(None, reasons), ""),
     }

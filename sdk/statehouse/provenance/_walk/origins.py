@@ -542,7 +542,7 @@ async def describe_origin(
         unchecked: Its `unchecked_sources`.
     """
     writes: list[Read] = []
-    thread, question, actor = "", "", ""
+    thread, question, actor, login = "", "", "", ""
     users: tuple[str, ...] = ()
     if point.turn is not None:
         writes = await cache.writes_of(point.turn)
@@ -551,6 +551,7 @@ async def describe_origin(
         users = await cache.threads.users_of(point.turn)
     elif point.version is not None:
         actor = point.version.stored.metadata.actor
+        login = point.version.stored.login
         writes = await cache.threads.versions_written_at(point.namespace, point.commit_ts)
 
     inputs = await cache.history.read_values(await _reads_of(cache, point))
@@ -569,6 +570,7 @@ async def describe_origin(
         message=point.mention.message if point.mention else None,
         question=question,
         actor=actor,
+        login=login,
         reads=tuple(inputs),
         other_writes=tuple(other_writes),
         unchecked=len({sentence.span.id for sentence in unchecked}),
