@@ -3,6 +3,8 @@
 It checks shapes and counts only; `core/validation.py` checks sizes, names and numbers.
 """
 
+from typing import assert_never
+
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
@@ -154,21 +156,24 @@ def _system_record_precondition(
 
 def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
     field_name = message.WhichOneof("expected")
-    if field_name == "version":
-        expectation, number = Expectation.VERSION, message.version
-    elif field_name == "unchanged_since":
-        expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
-    elif field_name == "absent" and message.absent:
-        expectation, number = Expectation.ABSENT, 0
-    elif field_name == "lease":
-        key = core_records.LEASE + message.key
-        held = Expectation.HELD.value
-        return Precondition(message.namespace, message.agent_id, key, held, message.lease)
-    else:
-        raise invalid_argument(
-            f"preconditions[{index}] expects nothing; "
-            "set version, absent (to true), unchanged_since or lease"
-        )
+    match field_name:
+        case "version":
+            expectation, number = Expectation.VERSION, message.version
+        case "unchanged_since":
+            expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
+        case "absent" if message.absent:
+            expectation, number = Expectation.ABSENT, 0
+        case "lease":
+            key = core_records.LEASE + message.key
+            held = Expectation.HELD.value
+            return Precondition(message.namespace, message.agent_id, key, held, message.lease)
+        case "absent" | None:
+            raise invalid_argument(
+                f"preconditions[{index}] expects nothing; "
+                "set version, absent (to true), unchanged_since or lease"
+            )
+        case _:
+            assert_never(field_name)
     if core_records.is_system_record(message.agent_id, message.key):
         # Only valid if the transaction writes that system record, and then it is redundant.
         raise invalid_argument(

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
+from typing import assert_never
 
 import grpc
 from statehouse_proto.v2 import common_pb2
@@ -119,12 +120,17 @@ def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
         actual_exists=conflict.actual_exists,
         holds=conflict.holds,
     )
-    if precondition.expectation == Expectation.VERSION:
-        message.version = precondition.number
-    elif precondition.expectation == Expectation.ABSENT:
-        message.absent = True
-    else:
-        message.unchanged_since = precondition.number
+    expectation = Expectation(precondition.expectation)
+    match expectation:
+        case Expectation.VERSION:
+            message.version = precondition.number
+        case Expectation.ABSENT:
+            message.absent = True
+        case Expectation.UNCHANGED_SINCE | Expectation.HELD:
+            # Both name a commit. A lost lease has an error of its own, so it needs no field here.
+            message.unchanged_since = precondition.number
+        case _:
+            assert_never(expectation)
     return message
 
 
@@ -157,12 +163,15 @@ def failure_from_wire(
 
 def _conflict_from_wire(message: common_pb2.Conflict) -> Conflict:
     expected = message.WhichOneof("expected")
-    if expected == "version":
-        expectation, expected_value = Expectation.VERSION, message.version
-    elif expected == "unchanged_since":
-        expectation, expected_value = Expectation.UNCHANGED_SINCE, message.unchanged_since
-    else:
-        expectation, expected_value = Expectation.ABSENT, 0
+    match expected:
+        case "version":
+            expectation, expected_value = Expectation.VERSION, message.version
+        case "unchanged_since":
+            expectation, expected_value = Expectation.UNCHANGED_SINCE, message.unchanged_since
+        case "absent" | None:
+            expectation, expected_value = Expectation.ABSENT, 0
+        case _:
+            assert_never(expected)
     return Conflict(
         Precondition(message.namespace, message.agent_id, message.key, expectation, expected_value),
         message.actual_version,
