@@ -23,7 +23,7 @@ from tools import Toolbox
 from statehouse import ConflictError, Statehouse, StatehouseError
 
 STEPS_MAX = 100
-QUESTION = "How many lines of Python are there, and which directory has the most?"
+QUESTION = "Where does the documentation explain 'transaction'?"
 
 
 class Console:

@@ -130,6 +130,8 @@ Script = Generator[Action, dict[str, Any], None]
 class RulePlanner:
     """Answers "how many lines, words or occurrences of 'text' are in the ... files" by counting.
 
+    A question that begins with "where" is answered with the file that has the most.
+
     The plan is a generator of actions. To find the next one, it is replayed from the start with the
     recorded results, which is deterministic.
     """
@@ -161,10 +163,12 @@ def _count_everything(question: str, subject: Subject) -> Script:
         yield _final(f"There are no {subject.files} to look at.")
         return
     counts: dict[str, int] = {}
+    top_files: dict[str, int] = {}
     for group in _groups(list(listing["directories"])):
         arguments = {"directories": group, "suffix": subject.suffix, "what": subject.what}
         result = yield Action("count", arguments, f"to count in {' and '.join(group)}")
         counts[" and ".join(group)] = result.get("count", 0)
+        top_files |= result.get("top", {})
     total = yield Action("calculate", {"expression": " + ".join(map(str, counts.values()))}, "sum")
     expression = f"{total.get('value', 0)} / {listing['files']}"
     average = yield Action("calculate", {"expression": expression}, "average per file")
@@ -174,6 +178,9 @@ def _count_everything(question: str, subject: Subject) -> Script:
         f"{total.get('value')} {subject.counted} in {listing['files']} {subject.files}, "
         f"{average.get('value', 0):.1f} a file; the most are in {most} ({counts[most]})."
     )
+    if question.lower().startswith("where") and any(top_files.values()):
+        file = max(top_files, key=lambda name: top_files[name])
+        answer = f"Start with {file}, which has the most {subject.counted}."
     rows = "\n".join(f"| {directory} | {count} |" for directory, count in counts.items())
     report = f"# {question}\n\n{answer}\n\n| directory | {subject.counted} |\n|---|---|\n{rows}\n"
     yield Action(

@@ -64,14 +64,15 @@ class Toolbox:
         return {"directories": dict(sorted(directories.items())), "files": directories.total()}
 
     def count(self, directories: list[str], suffix: str, what: str) -> dict[str, Any]:
-        """Count lines, words or occurrences of a text in the given top-level directories."""
-        files = total = 0
+        """Count lines, words or occurrences of a text in the given top-level directories.
+
+        The result's `top` has the file with the highest count.
+        """
+        counts: Counter[str] = Counter()
         for path in self._walk(suffix):
-            if (path.parts[0] if path.parts[1:] else ".") not in directories:
-                continue
-            total += _count(self._text(path), what)
-            files += 1
-        return {"files": files, "count": total}
+            if (path.parts[0] if path.parts[1:] else ".") in directories:
+                counts[path.as_posix()] = _count(self._text(path), what)
+        return {"files": len(counts), "count": counts.total(), "top": dict(counts.most_common(1))}
 
     def read_file(self, path: str, lines: int = 20) -> dict[str, Any]:
         """Return the first lines of a file."""

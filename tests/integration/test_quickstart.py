@@ -65,7 +65,8 @@ def quickstart(tmp_path):
     """The running script, with this environment as its .venv, and its nodes in `tmp_path/tmp`."""
     for directory in ("scripts", "docs", "tmp"):
         (tmp_path / directory).mkdir()
-    (tmp_path / "docs/page.md").write_text("word " * 437)
+    (tmp_path / "docs/page.md").write_text("backup, backup, transaction")
+    (tmp_path / "docs/other.md").write_text("backup, transaction, transaction")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     shutil.copytree(
         ROOT / "examples/agent_research",
@@ -88,13 +89,13 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     lines = quickstart.communicate()[0].splitlines()
     assert quickstart.returncode == 0
     answers = " ".join(line for line in lines if line.startswith("  > "))
-    assert "lines" in answers
-    assert "the most are in docs (437)" in answers
+    assert "Start with docs/other.md" in answers
+    assert "Start with docs/page.md" in answers
     replayed = [line for line in lines if line.startswith("  ts=")]
     tool, tool_done, plan, answer, answer_done = [line.rpartition("  ")[2] for line in replayed]
     assert tool.startswith('{"tool":"write_report"')
     assert tool_done == answer_done == "done: false -> true"
-    assert json.loads(answer)["result"]["text"].endswith("the most are in docs (437).")
+    assert json.loads(answer)["result"]["text"].startswith("Start with docs/page.md")
     # `replay` itself cuts a value that does not fit its line, and marks the cut.
     assert plan.startswith('{"action":{"tool":"final"')
     for line in replayed:

@@ -29,10 +29,17 @@ def test_files_are_listed_by_top_level_directory_without_hidden_files_or_symlink
     }
 
 
-@pytest.mark.parametrize(("unit", "count"), [("lines", 3), ("words", 4), ("four", 1)])
-def test_lines_words_and_occurrences_are_counted(tools, unit, count):
+@pytest.mark.parametrize(
+    ("unit", "count", "top"),
+    [
+        ("lines", 3, {"src/a.py": 2}),
+        ("words", 4, {"src/a.py": 2}),
+        ("four", 1, {"src/deep/b.py": 1}),
+    ],
+)
+def test_lines_words_and_occurrences_are_counted(tools, unit, count, top):
     arguments = {"directories": ["src"], "suffix": ".py", "what": unit}
-    assert tools.run("count", arguments) == {"files": 2, "count": count}
+    assert tools.run("count", arguments) == {"files": 2, "count": count, "top": top}
 
 
 def test_a_file_is_read_up_to_a_number_of_lines(tools):
