@@ -14,6 +14,7 @@ from statehouse_server.config import NodeConfig
 from statehouse_server.node.monitoring.metrics import METRICS
 
 from statehouse import config
+from tests.compat import stable
 
 PROGRAMS = {
     "statehousectl": statehousectl,
@@ -22,13 +23,9 @@ PROGRAMS = {
     "statehouse-export": importers.export,
 }
 PROVISIONAL = {
-    f"command statehousectl {name}"
-    for name in (
-        *("demo", "impact", "memory", "merge", "search", "trace"),
-        *("console --model", "serve --mcp", "serve --model"),
-    )
+    f"command statehousectl {name}" for name in ("console --model", "serve --mcp", "serve --model")
 }
-"""The commands and options that docs/compatibility.md calls provisional."""
+"""The options of stable commands that docs/compatibility.md calls provisional."""
 
 
 def describe() -> Iterator[str]:
@@ -46,8 +43,6 @@ def describe() -> Iterator[str]:
 
 
 def describe_command(name, command) -> Iterator[str]:
-    if name in PROVISIONAL:
-        return
     yield f"{name}: command"
     arguments = [item for item in command.params if isinstance(item, click.Argument)]
     for parameter in command.params:
@@ -61,8 +56,9 @@ def describe_command(name, command) -> Iterator[str]:
             yield from _parameter(full_name, parameter)
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for child in command.list_commands(context):
-            yield from describe_command(f"{name} {child}", command.get_command(context, child))
+        for child in stable.COMMANDS.get(name.removeprefix("command "), ()):
+            if subcommand := command.get_command(context, child):
+                yield from describe_command(f"{name} {child}", subcommand)
 
 
 def _parameter(name, parameter) -> Iterator[str]:

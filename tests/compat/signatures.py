@@ -10,40 +10,10 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Unpack, get_args, get_origin
 
-MODULES = (
-    "statehouse",
-    "statehouse.errors",
-    "statehouse.groups",
-    "statehouse.models",
-    "statehouse.integrations.chat",
-    "statehouse.integrations.langgraph",
-)
+from tests.compat import stable
 
-STABLE_CONVERSATIONS = ("Thread", "User", "find_threads")
-"""The stable names in `statehouse.conversations`, which is otherwise provisional."""
-
-_PROVISIONAL_FEATURES = {
-    "activity": "Statehouse.activity Activity ActivityLog RecentAgent RecentAgents RecentRun "
-    "RecentRuns",
-    "effects": "Statehouse.effect Statehouse.effects Effect EffectContext EffectError "
-    "EffectFailedError EffectNotRecordedError EffectResultError EffectUnknownError Effects",
-    "merges": "Statehouse.merge Merge MergeConflict MergeConflictError MergedKey "
-    "UnrelatedAgentsError",
-    "ownerships": "Statehouse.ownerships Transaction.own Ownership Ownerships",
-    "search": "Statehouse.backfill_embeddings Statehouse.find_text Statehouse.search "
-    "Statehouse.find_memories Statehouse.find_agents_with_text AgentMatches "
-    "Transaction.search ChatStep.search Backfill "
-    "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",
-    "traces": "ModelJudge",
-    "upper layers": "Statehouse.tooling Tooling Attached",
-}
-PROVISIONAL = {name for names in _PROVISIONAL_FEATURES.values() for name in names.split()}
-"""The names in `MODULES` that docs/compatibility.md calls provisional, without `Async`."""
-
-_INTERNAL = {
-    *("Claim.renewed_s", "Lease.renewed_s", "TooLargeError.for_limit"),
-}
-"""These have no underscore only because our other modules use them."""
+_INTERNAL = {"TooLargeError.for_limit"}
+"""Members of results and errors that have no underscore only because our other modules use them."""
 
 _CONSTRUCTED = {
     *("Statehouse", "Chat", "StatehouseSaver", "StatehouseStore"),
@@ -57,12 +27,11 @@ _PROTOCOLS = {
 
 
 def describe() -> Iterator[str]:
-    for module in map(import_module, MODULES):
-        for name in filter(_is_stable, module.__all__):
-            yield from describe_object(f"python {module.__name__}.{name}", getattr(module, name))
-    module = import_module("statehouse.conversations")
-    for name in STABLE_CONVERSATIONS:
-        yield from describe_object(f"python {module.__name__}.{name}", getattr(module, name))
+    for module_name, listed in stable.EXPORTS.items():
+        module = import_module(module_name)
+        for name in module.__all__:
+            if name.removeprefix("Async") in listed:
+                yield from describe_object(f"python {module_name}.{name}", getattr(module, name))
 
 
 def describe_object(name, value) -> Iterator[str]:
@@ -73,8 +42,11 @@ def describe_object(name, value) -> Iterator[str]:
         yield from _function(name, value)
 
 
-def _is_stable(name) -> bool:
-    return name.removeprefix("Async") not in PROVISIONAL | _INTERNAL
+def _is_stable(cls, member) -> bool:
+    owner = cls.__name__.removeprefix("Async")
+    if owner in stable.MEMBERS:
+        return member in stable.MEMBERS[owner]
+    return member[0] != "_" and f"{owner}.{member}" not in _INTERNAL
 
 
 def _class(name, cls) -> Iterator[str]:
@@ -86,7 +58,7 @@ def _class(name, cls) -> Iterator[str]:
     for member in _members(cls):
         if member in _PROTOCOLS:
             yield f"{name}.{member}"
-        elif member[0] != "_" and _is_stable(f"{cls.__name__}.{member}"):
+        elif _is_stable(cls, member):
             value = getattr(cls, member, None)
             if inspect.isfunction(value) or inspect.ismethod(value):
                 yield from _function(f"{name}.{member}", value)
