@@ -51,8 +51,6 @@ def update(root: Path) -> None:
 _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
     "environment": partial(tables.environment, labels=MACHINE),
     "sizing": sizing.figures,
-    "throughput": sizing.throughput,
-    "limits": sizing.limits,
     "node_memory": sizing.memory,
 }
 

@@ -32,16 +32,6 @@ def throughput(reports: Mapping[str, Report]) -> str:
     return _capacity(reports["saturation"]) if "saturation" in reports else "Not measured."
 
 
-def limits(reports: Mapping[str, Report]) -> str:
-    """Return a Markdown list of what limited the turns per second with the default durability."""
-    if "saturation" not in reports:
-        return "Not measured."
-    report = reports["saturation"]
-    rows = _rows(report, "[^,]*, (saturated|on Statehouse): leader or primary")
-    titles = [row.name.partition(": ")[0] for row in rows]
-    return "\n".join(f"- {title}: {_limit(report, title)}" for title in titles)
-
-
 def memory(reports: Mapping[str, Report]) -> str:
     """Return a table of a node's peak memory under the loads that need the most."""
     patterns = {

@@ -1,24 +1,32 @@
-"""The first section of the docs is one path, which a newcomer reads in order."""
+"""The first section of the docs has two paths, each of which a newcomer reads in order."""
 
 import re
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
+PATHS = ("A workflow in Python", "A LangGraph application")
+FIRST_PROGRAM = re.compile(r"<!-- file: \S+ -->\n```python\n.*?```", re.DOTALL)
 
 
-def first_path():
-    """Return the pages of the navigation's first section, in order."""
-    navigation = (ROOT / "mkdocs.yml").read_text("utf-8").partition("  - Start here:\n")[2]
-    section = re.split(r"^  - ", navigation, flags=re.MULTILINE)[0]
-    index, *names = re.findall(r"\S+\.md", section)
-    assert index == "index.md"
-    return [ROOT / "README.md", *(ROOT / "docs" / name for name in names)]
+def pages_of(path):
+    """Return the concepts, and then the pages that the navigation lists for a path."""
+    navigation = (ROOT / "mkdocs.yml").read_text("utf-8")
+    section = re.search(rf"- {path}:\n((?: +- \S+\.md\n)+)", navigation)[1]
+    return [ROOT / "docs" / name for name in ("concepts.md", *re.findall(r"\S+\.md", section))]
 
 
-def test_each_page_ends_with_a_link_to_the_next():
-    for page, following in pairwise(first_path()):
+@pytest.mark.parametrize("path", PATHS)
+def test_each_page_ends_with_a_link_to_the_next(path):
+    for page, following in pairwise([ROOT / "README.md", *pages_of(path)]):
         last_paragraph = page.read_text("utf-8").split("\n\n")[-1]
-        link = re.match(r"Next: \[.+?\]\((.+?)\)", last_paragraph)
-        assert link, page
-        assert (page.parent / link[1]).resolve() == following
+        links = re.findall(r"\]\((.+?)\)", last_paragraph)
+        assert following in [(page.parent / link).resolve() for link in links], page
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_a_whole_program_comes_within_1500_words(path):
+    text = "".join(page.read_text("utf-8") for page in pages_of(path))
+    assert len(text[: FIRST_PROGRAM.search(text).end()].split()) <= 1500

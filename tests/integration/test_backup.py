@@ -37,7 +37,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
 
     machines.kill(machines.pids()[2])
     machines.write_config(3, "n3-again", joins=True)
-    machines.run_section("Replacing a failed node")
+    machines.run_section("Replace a failed node")
 
     with machines.client() as client:
         for number in range(20):

@@ -57,11 +57,11 @@ def test_figures_are_derived_from_the_results():
 )
 def test_the_limit_is_named(cpu_use, limit):
     assert limit in sizing.throughput(saturation(**cpu_use))
-    assert sizing.limits(saturation(**cpu_use)).count(limit) == 2
+    assert sizing.figures(saturation(**cpu_use)).count(limit) == 2
 
 
 def test_missing_results_are_not_hidden():
     assert sizing.figures({}) == sizing.throughput({}) == "Not measured."
-    assert sizing.limits({}) == sizing.memory({}) == "Not measured."
+    assert sizing.memory({}) == "Not measured."
     with pytest.raises(LookupError, match="Leader CPU"):
         sizing.figures({"turn": report({"A renamed row": 1.0})})
