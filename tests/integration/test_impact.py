@@ -347,6 +347,7 @@ def test_the_cli_names_the_writes_to_every_agent_and_marks_cuts(server, client, 
     options = ["--address", server.url, "--namespace", client.namespace]
     assert run([*options, "impact", "board", "finding/17"]) == 0
     printed = capsys.readouterr().out
+    assert "read by 2 commits in 15 agents" in printed
     assert "agent=board  wrote finding/83" in printed
     assert "agent=team  wrote task/0, task/1, task/2, task/3 and 2 more" in printed
     assert f"agent=archive  namespace={client.namespace}-2  wrote copy" in printed
