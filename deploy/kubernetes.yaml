@@ -41,7 +41,9 @@ kind: StatefulSet
 metadata: {name: statehouse}
 spec:
   serviceName: statehouse
+  # The guide's `start_alone` changes these two lines, to place the pod that has the data first.
   replicas: 3
+  ordinals: {start: 0}
   # No pod is ready by itself, so none may wait for another.
   podManagementPolicy: Parallel
   # A rolling update would stop a pod while another is down, whatever the disruption budget says.

@@ -15,6 +15,7 @@ from tests.chaos.sandbox import ROOT
 from tests.deploy import prometheus
 from tests.deploy.lab.hosts import Host
 from tests.deploy.lab.kubernetes import (
+    HELD_BACK,
     Kubernetes,
     cordoned,
     cut_off_from_control_plane,
@@ -23,11 +24,12 @@ from tests.deploy.lab.kubernetes import (
     is_ready,
     kubectl,
     pods,
+    scheduled_last,
     stale_dns,
     wait_until_unreachable,
 )
 from tests.deploy.lab.sandbox import LOGS, OPERATOR
-from tests.deploy.lab.shell import WEB_CERTIFICATE, Shell, guide, wait_for
+from tests.deploy.lab.shell import WEB_CERTIFICATE, Script, Shell, guide, wait_for
 from tests.helpers.machines import text_after
 from tests.helpers.seaweedfs import BUCKET, seaweedfs
 
@@ -43,6 +45,7 @@ REPLACE = guide("**Replace a lost volume**")
 RECOVER = guide("**Recover from quorum loss**")
 RESTORE = guide("**Restore** when all volumes")
 DELETE_VOLUMES = text_after("**and with them any data that is left**").split("`")[1]
+FREE_THE_HOST = text_after("so the wait names `anti-affinity` |").split("`")[1]
 
 JOB_DELAY_S = 40
 """Longer than the 30 s after which `kubectl wait` gives up."""
@@ -126,18 +129,48 @@ def replace_hosts(kubernetes: Kubernetes, *dead: Host) -> None:
     kubernetes.add_hosts(len(dead))
 
 
-def paste_with_delays(shell: Shell, block: str, old_addresses: dict[str, str], job: str = ""):
-    """Run a procedure whose Job starts late, while DNS still has the pods' old addresses."""
-    with ExitStack() as dns_fault, ExitStack() as job_fault:
+def stop_members() -> None:
+    kubectl("scale", "statefulset/statehouse", "--replicas=0")
+    wait_for_outage()
+
+
+def host_of_volume(pod: str) -> Host:
+    volume = get("pvc", f"data-{pod}")["spec"]["volumeName"]
+    return Host(volume.partition("-")[0])
+
+
+def let_empty_pods_go_first(script: Script, data_pod: str) -> None:
+    """During `scheduled_last`, wait until an empty pod has a host, if the script created any."""
+    script.wait_for_output(HELD_BACK)
+
+    def have_had_their_turn() -> bool:
+        empty = [pod for name, pod in pods("statehouse").items() if name != data_pod]
+        return not empty or any("nodeName" in pod["spec"] for pod in empty)
+
+    wait_for(have_had_their_turn, "an empty pod has a host")
+
+
+def paste_with_delays(
+    shell: Shell, block: str, old_addresses: dict[str, str], job: str = "", data_pod: str = ""
+):
+    """Run a procedure while DNS still has the pods' old addresses.
+
+    Its Job starts late, and `data_pod`, whose volume that Job fills, is scheduled last.
+    """
+    with ExitStack() as dns_fault, ExitStack() as job_fault, ExitStack() as order_fault:
         dns_fault.enter_context(stale_dns(old_addresses))
         if job:
             job_fault.enter_context(cordoned())
+            order_fault.enter_context(scheduled_last(data_pod, host_of_volume(data_pod)))
         with shell.paste(block) as script:
             if job:
                 script.wait_for_output(f"job.batch/{job} created")
                 time.sleep(JOB_DELAY_S)
                 assert get("job", job)["status"]["active"] == 1
+                script.wait_for_output("were unschedulable")
                 job_fault.close()
+                let_empty_pods_go_first(script, data_pod)
+                order_fault.close()
             script.wait_for_output("to find this cluster")
             time.sleep(DNS_DELAY_S)
             assert "is now a voting member" not in script.output(), "DNS was not stale"
@@ -289,7 +322,8 @@ def test_recovery_after_losing_two_hosts(shell, kubernetes):
 
     # Only the survivor's name is stale: the new pods respond, but cannot find the cluster.
     survivor = f"statehouse-1.{DOMAIN}"
-    paste_with_delays(shell, RECOVER, {survivor: addresses[survivor]}, job="statehouse-recover")
+    stale = {survivor: addresses[survivor]}
+    paste_with_delays(shell, RECOVER, stale, job="statehouse-recover", data_pod="statehouse-1")
     assert_whole(shell)
 
 
@@ -304,16 +338,51 @@ def test_restore_after_losing_a_host_and_all_volumes(shell, kubernetes):
     dead = host_of("statehouse-0")
     dead.power_off()
     replace_hosts(kubernetes, dead)
-    kubectl("scale", "statefulset/statehouse", "--replicas=0")
-    wait_for_outage()
+    stop_members()
     shell.run(DELETE_VOLUMES)
     # Pods that return with empty volumes form no cluster.
-    shell.run("kubectl apply -f deploy/kubernetes.yaml", "wait_for_pods")
+    shell.run("kubectl apply -f deploy/kubernetes.yaml", "wait_for_pods statehouse-{0,1,2}")
     wait_for(lambda: "initialize or restore" in kubectl("logs", "statehouse-0"), "it says so")
     assert not ready_pods("statehouse")
 
+    # Without their claims, the two other pods can land on any host.
+    addresses = member_addresses()
+    stop_members()
+    kubectl("delete", "pvc", "data-statehouse-1", "data-statehouse-2")
+
     shell.run(f"sed -i s/NAME.backup/{newest}/ deploy/kubernetes-restore.yaml")
-    paste_with_delays(shell, RESTORE, member_addresses(), job="statehouse-restore")
+    paste_with_delays(shell, RESTORE, addresses, job="statehouse-restore", data_pod="statehouse-0")
     assert_whole(shell)
     assert "river" in shell.run("ctl get scout camp")
     assert re.search(r"key=phone.*\(erased\)", shell.run("ctl replay scout"))
+
+
+def test_way_out_when_an_empty_pod_has_taken_the_survivors_host(shell):
+    restart_backups()
+    survivor, host = "statehouse-1", host_of("statehouse-1")
+    volume = get("pvc", f"data-{survivor}")["spec"]["volumeName"]
+    stop_members()
+
+    all_at_once = RECOVER.replace(
+        "start_alone $survivor", "kubectl apply -f deploy/kubernetes.yaml"
+    )
+    with ExitStack() as order_fault:
+        order_fault.enter_context(scheduled_last(survivor, host))
+        with shell.paste(all_at_once) as script:
+            script.wait_for_output("statefulset.apps/statehouse created")
+            on_host = ("--selector=app=statehouse", f"--field-selector=spec.nodeName={host.name}")
+            (intruder,) = wait_for(lambda: get("pods", *on_host)["items"], "the host is taken")
+            order_fault.close()
+            reason = f"waiting for {survivor} to start: .*anti-affinity"
+            wait_for(lambda: re.search(reason, script.output()), "the wait says why")
+
+    shell.run(FREE_THE_HOST.replace("POD", survivor))
+    empty = intruder["metadata"]["name"]
+    with shell.paste("complete_cluster") as script:
+        script.wait_for_output(f"waiting for {empty} to start: 0/3 nodes are available")
+    # Naming the wrong pod does no harm, because the only member cannot be removed.
+    shell.fails(REPLACE.replace("lost=statehouse-2", f"lost={survivor}"))
+    with shell.paste(REPLACE.replace("lost=statehouse-2", f"lost={empty}")) as script:
+        script.finish()
+    assert get("pvc", f"data-{survivor}")["spec"]["volumeName"] == volume
+    assert_whole(shell)

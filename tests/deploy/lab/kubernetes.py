@@ -27,6 +27,9 @@ _STALE_NAMES = _DIRECTORY / "stale.hosts"
 _API_PORT = 6443
 _VOLUMES_PER_HOST = 8
 
+HELD_BACK = "this pod is scheduled last"
+"""Why a pod is Pending during `scheduled_last`."""
+
 
 def kubectl(*arguments: str, stdin: str | None = None) -> str:
     return command("kubectl", *arguments, stdin=stdin)
@@ -64,6 +67,20 @@ def cordoned(*, except_host: str = "") -> Iterator[None]:
         yield
     finally:
         kubectl("uncordon", selector)
+
+
+@contextmanager
+def scheduled_last(pod: str, host: Host) -> Iterator[None]:
+    """Give this pod no host, and let other new pods start only on the host that it needs."""
+    policy = Template((FILES / "held-pod.yaml").read_text()).substitute(pod=pod, message=HELD_BACK)
+    other_hosts = f"--selector=kubernetes.io/hostname!={host.name}"
+    kubectl("create", "--filename=-", stdin=policy)
+    kubectl("taint", "nodes", other_hosts, "lab=full:NoSchedule")
+    try:
+        yield
+    finally:
+        kubectl("taint", "nodes", other_hosts, "lab-")
+        kubectl("delete", "--filename=-", stdin=policy)
 
 
 def cut_off_from_control_plane(host: Host) -> None:
