@@ -7,6 +7,7 @@ opaque here, and the Raft algorithm itself is in raft/node.py.
 """
 
 import math
+import sys
 import threading
 import time
 from collections import deque
@@ -130,6 +131,15 @@ class Consensus:
         """Return how long the Raft thread has been blocked if that is too long, otherwise 0."""
         blocked_s = time.monotonic() - self._ticked_at
         return blocked_s if blocked_s > self._settings.timing.stall_s else 0.0
+
+    def running_modules(self) -> list[str]:
+        """Return the modules on the Raft thread's stack, which show where it is blocked."""
+        modules = []
+        frame = sys._current_frames().get(self._thread.ident or 0)
+        while frame is not None:
+            modules.append(frame.f_globals.get("__name__", ""))
+            frame = frame.f_back
+        return modules
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Waiter]]) -> None:
         """Propose (command, waiter) pairs.

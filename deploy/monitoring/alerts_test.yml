@@ -46,13 +46,13 @@ tests:
         alertname: StatehouseReplicationLag
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1, peer: n2}
-            exp_annotations: {summary: "n2 is 3 log entries behind: check its disk and its logs.", runbook: "docs/runbook.md#statehousereplicationlag"}
+            exp_annotations: {summary: "n2 is 3 log entries behind: check its log.", runbook: "docs/runbook.md#statehousereplicationlag"}
       - {eval_time: 1m, alertname: StatehouseNodeStalled, exp_alerts: []}
       - eval_time: 3m
         alertname: StatehouseNodeStalled
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n2}
-            exp_annotations: {summary: "n2 has stopped making progress: check its disk.", runbook: "docs/runbook.md#statehousenodestalled"}
+            exp_annotations: {summary: "n2 has stopped making progress: its log says why.", runbook: "docs/runbook.md#statehousenodestalled"}
   - name: a node is down for ten minutes, and later loses its link to one peer
     interval: 1m
     input_series:

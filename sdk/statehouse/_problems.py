@@ -321,7 +321,7 @@ def _reported_by_leader(leader: NodeStatus, survey: Survey) -> Iterator[Problem]
         # A member that is unreachable or not ready has a problem that says more.
         node = survey.nodes.get(member.name)
         if member.lagging and node is not None and not node.problem:
-            message = f"{member.name} is lagging behind the leader: check its disk and its log"
+            message = f"{member.name} is lagging behind the leader: check its log"
             yield Problem("error", member.name, summary, message, _LAG)
 
 

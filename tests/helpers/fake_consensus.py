@@ -73,6 +73,9 @@ class FakeConsensus:
     def leader_silent_s(self):
         return 0.0
 
+    def running_modules(self):
+        return []
+
     def stalled_s(self):
         return 0.0
 

@@ -49,7 +49,7 @@ def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(
         status = ctl(cluster, "status")
         assert (status.returncode, "n1 is not ready" in status.stderr) == (1, True)
         assert ctl(cluster, "can-stop", "n1").returncode == 0
-        assert "The Raft thread is blocked" in hung.log.read_text()
+        assert "The Raft thread is blocked; check the disk" in hung.log.read_text()
         with grpc.insecure_channel(hung.client_address) as channel:
             response = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
         assert response.status == response.NOT_SERVING

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
-from statehouse.errors import ServerError
+from statehouse.errors import ServerError, StorageFullError
 from statehouse.testing import processes
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.storage.database import Database
@@ -165,3 +165,14 @@ def test_corruption_is_recorded_on_a_completely_full_disk(tmp_path, agent_id):
             with pytest.raises(StatehouseError):
                 list(client.integrity.verify(address=address))
             assert table.name.encode() in record.read()
+
+
+def test_erase_on_a_completely_full_disk_is_refused_and_reads_continue(tmp_path, agent_id):
+    with small_disk_node(tmp_path, mib=96) as (address, disk), Statehouse(address) as client:
+        client.put(agent_id, "email", "ada@example.com")
+        with (disk / "filler").open("wb", buffering=0) as filler:
+            os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free)
+        eventually(lambda: client.cluster.status(address).write_rejection)
+        with pytest.raises(StorageFullError):
+            client.erase(agent_id, key="email", reason="request")
+        assert client.get(agent_id, "email") == "ada@example.com"

@@ -38,8 +38,8 @@ REVOCATION_BUDGET_BYTES: Final = 4 * 1024 * 1024
 """How much a leader lets revocations write until the disks have space again."""
 REVOCATION_BYTES_MIN: Final = 4096
 """What even a small one counts as, for its log entry, its event and its rows."""
-_REVOCATION_FREE_BYTES_MIN: Final = 1024 * 1024
-"""With less, the write may not fit, which would stop the node and its reads too."""
+_FREE_BYTES_MIN: Final = 1024 * 1024
+"""With less, even a small write may not fit, which would stop the node and its reads too."""
 
 
 class _TimedFiles(RealFiles):
@@ -172,7 +172,8 @@ class UrgentCommits:
     """Admits the commits that are allowed under disk pressure.
 
     Those free space, renew a TTL or revoke access. Revocations take space, and there is no end to
-    the serial numbers that can be revoked, so they have a budget.
+    the serial numbers that can be revoked, so they have a budget. Even a transaction that frees
+    space is first written to the log, so a completely full disk admits none.
 
     Args:
         access: Returns the current users and roles.
@@ -196,7 +197,8 @@ class UrgentCommits:
             if not self._is_revocation(submission):
                 return False
             cost_bytes += max(len(submission.transaction), REVOCATION_BYTES_MIN)
-        if cost_bytes and not self._has_room_for(cost_bytes):
+        has_transaction = any(submission.transaction for submission in submissions)
+        if has_transaction and not self._has_room_for(cost_bytes):
             return False
         self._budget_bytes -= cost_bytes
         return True
@@ -212,7 +214,7 @@ class UrgentCommits:
         if cost_bytes > self._budget_bytes:
             return False
         free_bytes = shutil.disk_usage(self._settings.directory.path).free
-        return free_bytes >= cost_bytes + _REVOCATION_FREE_BYTES_MIN
+        return free_bytes >= cost_bytes + _FREE_BYTES_MIN
 
 
 def _is_upkeep(submission: Submission, settings: ClusterSettings) -> bool:

@@ -32,6 +32,7 @@ from statehouse_server.rpc.forwarding import Forwarder, RelayedError
 from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
+from statehouse_server.slow_callbacks import name_call
 
 _log = Log("rpc")
 
@@ -111,6 +112,7 @@ class Handlers:
                 if forwarder and (member := forwarder.target(spec, payload, context)):
                     return await forwarder.unary(member, spec, payload, context, caller)
                 request, payload = decoded(method.request, payload), b""
+                name_call(method.name, request, caller.user)
                 spec.admit(caller, request)
                 if caller.is_restricted:
                     await spec.authorize(caller, request)
@@ -186,6 +188,7 @@ class Handlers:
                     await forwarder.stream(member, spec, payload, context, caller)
                     return
                 request, payload = decoded(method.request, payload), b""
+                name_call(method.name, request, caller.user)
                 spec.admit(caller, request)
                 if caller.is_restricted:
                     await spec.authorize(caller, request)

@@ -31,6 +31,7 @@ _COMPACTION_BYTES_MIN = 16 * 1024 * 1024
 _COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 _BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
+_NEVER_REACHED = 1_000_000
 _DELETED_ROWS_MAX = 1024
 """A file is compacted at once if this many deleted rows lie close together."""
 
@@ -138,6 +139,15 @@ def table(table_id: Table, sizes: Sizes) -> Options:
             2 * _DELETED_ROWS_MAX, _DELETED_ROWS_MAX, 0
         )
     return options
+
+
+def disable_write_stalls(table_options: Options) -> None:
+    """Lifts the limits at which RocksDB holds a table's writes back."""
+    table_options.set_max_write_buffer_number(_NEVER_REACHED)
+    table_options.set_level_zero_slowdown_writes_trigger(_NEVER_REACHED)
+    table_options.set_level_zero_stop_writes_trigger(_NEVER_REACHED)
+    table_options.set_soft_pending_compaction_bytes_limit(0)
+    table_options.set_hard_pending_compaction_bytes_limit(0)
 
 
 def _block_options(table: Table) -> BlockBasedOptions:

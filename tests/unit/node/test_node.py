@@ -385,7 +385,7 @@ def test_a_stalled_leader_ends_its_waiting_calls_and_expires_values_again_later(
                 commit, *reads = await asyncio.wait_for(errors, 20)
             assert commit.reason is Reason.OUTCOME_UNKNOWN
             assert [read.reason for read in reads] == [Reason.NO_LEADER] * 2
-            assert "probably by its disk" in reads[0].message
+            assert "has been blocked for 6 s; ask another node" in reads[0].message
             # If it still leads afterwards, a read at a point in time must wait for that commit.
             assert node.in_flight.count == 1
             consensus.release()

@@ -216,3 +216,20 @@ class _ClosableDatabase:
 
     def close(self):
         self.database.release()
+
+
+@pytest.mark.parametrize(
+    ("problem", "is_recorded"),
+    [
+        ("While appending to file: /threads/000012.sst", False),
+        ("While fdatasync: /db/MANIFEST-000005", False),
+        ("While pread offset 0 len 53: /db/000012.sst", True),
+    ],
+)
+def test_a_write_reports_corruption_only_if_a_compaction_could_not_read(
+    database, problem, is_recorded
+):
+    findings = []
+    database.on_corruption(lambda *finding: findings.append(finding))
+    database._failed("write", Exception(f"IO error: {problem}: {os.strerror(errno.EIO)}"))
+    assert bool(findings) == is_recorded

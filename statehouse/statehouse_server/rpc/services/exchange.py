@@ -46,6 +46,7 @@ from statehouse_server.rpc.services.reads import Reads, view_key
 from statehouse_server.rpc.services.state import submission
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
+from statehouse_server.slow_callbacks import name_call
 
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
@@ -207,6 +208,7 @@ class _Stream:
     # -- Incoming calls
 
     async def _read(self) -> None:
+        name_call("Exchange", None, self._caller.user)
         client = self._context.peer()
         self._request_budget.record_delivery(client, b"")
         try:
@@ -302,6 +304,7 @@ class _Stream:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
+                self._name_call(read)
                 if serve := self._specs[read.kind].rows:
                     await self._run_range_read(view, read, serve)
                 else:
@@ -337,11 +340,15 @@ class _Stream:
             self._counts[read.kind].end("OK", read.started_s)
             self._caller.charge_response(self._send(response))
 
+    def _name_call(self, read: _Read) -> None:
+        name_call(self._specs[read.kind].method.name, read.request, self._caller.user)
+
     def _authorize(self, read: _Read) -> None:
         if self._caller.is_restricted:
             self._caller.check(self._specs[read.kind].requires(read.request))
 
     async def _read_early(self, read: _Read, serve: range_reads.Serve, view: StateView) -> None:
+        self._name_call(read)
         try:
             read.early_result = await self._range_result(view, read, serve)
         except Exception as error:

@@ -39,6 +39,7 @@ _FORMAT: Final = 2
 _TABLE: Final = Table.META
 _DROPPED: Final = b"\xfe"
 _PROGRESS: Final = b"\xff"
+_PENDING_FLUSHES_MAX: Final = 2
 _FAILURES: Final = (StoreFailedError, StoreOpenError, CompactionError, MsgspecError, OSError)
 
 
@@ -102,7 +103,7 @@ class TextDatabase:
     def _open(self, history: Rows) -> None:
         if not manifest_is_complete(self.path):
             raise StoreOpenError("its list of files is incomplete")
-        self._database = Database(self.path, tables=[_TABLE], reserve_bytes=self._reserve_bytes)
+        self._database = self._open_files(create=False)
         stored = msgpack.decode(self._database.get(_TABLE, _PROGRESS) or b"", type=_Progress)
         if stored.format != _FORMAT:
             raise StoreOpenError("another release wrote it")
@@ -110,6 +111,16 @@ class TextDatabase:
         if stored.trimmed_rows != self._progress.trimmed_rows or not _has_commit(history, stored):
             raise StoreOpenError("it does not match the history")
         self._progress = stored
+
+    def _open_files(self, *, create: bool) -> Database:
+        # The event loop writes to it, and must not wait. `can_save` holds new text back instead.
+        return Database(
+            self.path,
+            create=create,
+            tables=[_TABLE],
+            reserve_bytes=self._reserve_bytes,
+            may_stall=False,
+        )
 
     def close(self) -> None:
         """Closes it for good. Views that are still open then read the history."""
@@ -182,6 +193,9 @@ class TextDatabase:
         is_being_removed = self._database is None and self.path.exists()
         if self._is_closed or self.problem or is_being_removed:
             return False
+        with self._lock:
+            if self._database and self._database.pending_flushes() >= _PENDING_FLUSHES_MAX:
+                return False
         return shutil.disk_usage(self.path.parent).free >= self._reserve_bytes
 
     def mark_followed(self, commit_ts: int, head: Head) -> None:
@@ -270,9 +284,7 @@ class TextDatabase:
         with self._discarding_on_failure():
             if not self.can_save():
                 return False
-            self._database = self._database or Database(
-                self.path, create=True, tables=[_TABLE], reserve_bytes=self._reserve_bytes
-            )
+            self._database = self._database or self._open_files(create=True)
             if head.commit_ts > self._progress.commit_ts:
                 self._progress.commit_ts = head.commit_ts
                 self._progress.chain_hash = head.chain_hash
