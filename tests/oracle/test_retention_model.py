@@ -296,12 +296,14 @@ def run(seed, store, untrimmed, steps):
 @pytest.mark.parametrize("seed", range(12))
 def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 9)
+    monkeypatch.setattr(limits, "TRIMMED_PINS_MAX", 1 + seed % 4)
     run(seed, InMemory(tmp_path), InMemory(tmp_path), 100)
 
 
 @pytest.mark.parametrize("seed", range(8, 13))
 def test_freeing_the_keys_of_removed_agents_changes_no_read(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 5)
+    monkeypatch.setattr(limits, "TRIMMED_PINS_MAX", 1 + seed % 2)
     pair = StorePair(seed, InMemory(tmp_path), InMemory(tmp_path))
     pair.commit(system_operation(Rule("", "", 1, 0)))
     for _ in range(4):

@@ -18,7 +18,6 @@ from statehouse_server.core.codec import Latest
 from statehouse_server.core.keys import (
     Table,
     decode_record_suffix,
-    number_of,
     record_key,
     terminated,
     u64,
@@ -144,15 +143,6 @@ def new_job(erasure: system_records.Erasure, commit_ts: int, committed_at_us: in
 def done_key(commit_ts: int) -> bytes:
     """Returns the key of the row that records a completed erasure; its value is the agent's key."""
     return DONE + u64(commit_ts)
-
-
-def erased_between(rows: StoredRows, after: int, through: int) -> dict[bytes, int]:
-    """Returns each agent's last erasure with after < commit_ts <= through, by agent key."""
-    erased, start, end = {}, done_key(after + 1), done_key(through)
-    while (row := rows.first(Table.ERASURES, start)) is not None and row[0] <= end:
-        erased[row[1]] = number_of(row[0])
-        start = row[0] + b"\x00"
-    return erased
 
 
 def completed_erasures(rows: StoredRows, agent: bytes, after: int) -> Iterator[StoredErasure]:

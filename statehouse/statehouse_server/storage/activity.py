@@ -90,6 +90,8 @@ def latest_first(
                 if 0 < (yield from names.last_of(name)) < before:
                     count += 1
                     yield ActiveName(name, oldest_scanned)
+                elif yield_point.due():
+                    yield None
         if count >= limit:
             yield NextPage(oldest_scanned)
             return
@@ -234,7 +236,7 @@ class RunNames:
         while row is not None and row[0].startswith(begin):
             run = row[0][:-8]
             name = last_name(run, len(self._scope))
-            commit_ts = 0 if name in seen else self._last_of(name)
+            commit_ts = 0 if name in seen else (yield from self.last_of(name))
             if commit_ts:
                 yield ActiveName(name, commit_ts)
             if yield_point.due():
@@ -242,14 +244,13 @@ class RunNames:
             row = self._rows.first(Table.RUNS, run + _MAX_COMMIT_SUFFIX)
 
     def last_of(self, name: str) -> Generator[Pause, None, int]:
-        yield from ()  # Makes this a generator.
-        return self._last_of(name)
-
-    def _last_of(self, name: str) -> int:
         run = run_key(self._namespace, name)
         rows = self._rows.backward(Table.RUNS, run + u64(self._last), run)
-        commits = (number_of(key) for key, _ in islice(rows, RUN_EVENTS_MAX))
-        return next((commit_ts for commit_ts in commits if self._is_in_scope(commit_ts)), 0)
+        for key, _ in islice(rows, RUN_EVENTS_MAX):
+            if self._is_in_scope(number_of(key)):
+                return number_of(key)
+            yield None
+        return 0
 
     def _is_in_scope(self, commit_ts: int) -> bool:
         if not self._agent:
@@ -317,7 +318,7 @@ class Activity:
             events = self._events.scan_all(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit):
             if isinstance(active, ActiveName):
-                yield self._run(namespace, active.name, active.commit_ts)
+                yield (yield from self._run(namespace, active.name, active.commit_ts))
             else:
                 yield active
 
@@ -326,8 +327,8 @@ class Activity:
     ) -> Iterator[AgentRow | Pause]:
         """Yields the agents that have at least one key with a value."""
         for row in agents:
-            if row is None or (yield from self._is_live(namespace, row.agent_id)):
-                yield row
+            is_live = row is not None and (yield from self._is_live(namespace, row.agent_id))
+            yield row if is_live else None
 
     def commit_range(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
         """Returns the first and last commit_ts up to `at` of the agent's generation, or zeros.
@@ -389,7 +390,7 @@ class Activity:
             yield None
         return False
 
-    def _run(self, namespace: str, run_id: str, last: int) -> ActiveRun:
+    def _run(self, namespace: str, run_id: str, last: int) -> Generator[Pause, None, ActiveRun]:
         run = run_key(namespace, run_id)
         agents: dict[str, None] = {}
         first = 0
@@ -401,6 +402,7 @@ class Activity:
             )
             if len(agents) >= _RUN_AGENTS_SHOWN:
                 break
+            yield None
         agent_ids = tuple(islice(agents, _RUN_AGENTS_SHOWN))
         return ActiveRun(
             run_id, self._without_operations(first), self._without_operations(last), agent_ids

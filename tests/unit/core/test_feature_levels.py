@@ -27,7 +27,14 @@ LIMITS = {
     }
 }
 """The limits that affect `apply`, by level. Never change an entry: releases must agree."""
-LIMITS[5] = LIMITS[4] = LIMITS[3] = LIMITS[2] = LIMITS[1]
+LIMITS[4] = LIMITS[3] = LIMITS[2] = LIMITS[1]
+LIMITS[5] = LIMITS[4] | {
+    "APPEND_COLLISIONS_MAX": 4096,
+    "RANGE_BYTES_MAX": 2 * 1024**2,
+    "ENTRY_RANGE_BYTES_MAX": 3 * 1024**2,
+    "STEP_BYTES_MAX": 8 * 1024**2,
+    "TRIMMED_PINS_MAX": 512,
+}
 
 
 def test_consensus_and_the_engine_agree_on_the_first_level():

@@ -20,6 +20,11 @@ at most that commit_ts and below the floor: the retry is rejected. This holds ho
 lost, duplicated, delayed or reordered. Such a rejection means only that the window has passed; it
 never claims that nothing was written.
 
+A search reads two rows, however many results the client has. From `BOUNDED_WORK_LEVEL`, a result
+whose sequence is below `highest` is *late*, and gets a row of its own. The shared rows then hold
+ascending runs of sequences, so only the first with a key of at least s can hold s, and the search
+ends there. The rows of earlier levels have lower keys, and expire within the window.
+
 A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a
 client that fetches the current commit_ts when it starts is at or above the floor. Until such a
 commit exists, the old results are kept.
@@ -30,6 +35,7 @@ results of a few earlier ones.
 """
 
 from statehouse_server.core import codec, limits
+from statehouse_server.core.apply.actions import APPEND_SUFFIX_LENGTH
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.codec import (
     Session,
@@ -42,7 +48,16 @@ from statehouse_server.core.codec import (
     value_digest,
 )
 from statehouse_server.core.errors import InvariantViolation, Reason
-from statehouse_server.core.keys import Table, agent_key, number_of, results_key, terminated, u64
+from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL
+from statehouse_server.core.keys import (
+    Table,
+    agent_key,
+    late_result_key,
+    number_of,
+    results_key,
+    terminated,
+    u64,
+)
 from statehouse_server.core.model import (
     Action,
     ActionRow,
@@ -58,9 +73,9 @@ from statehouse_server.core.model import (
     Transaction,
 )
 from statehouse_server.core.system_records import attributes_update_of, with_own_commit
+from statehouse_server.core.validation import CLIENT_ID_BYTES
 from statehouse_server.core.view import Delete, Put, View
 
-_APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
 _NO_ACTION = ActionRow(0, Action.WRITE.value)
 _OTHER_USER_REJECTION = Rejected(
     # On this reason, existing clients switch to a new client id if that is safe.
@@ -84,6 +99,10 @@ class Sessions:
         """The results of the current log entry, by client."""
         self._rows: dict[bytes, dict[int, bytes | None]] = {}
         """Result rows changed in this batch, by client and highest sequence; None if deleted."""
+        self._late_rows: dict[bytes, bytes | None] = {}
+        """Likewise for late results, by row key."""
+        self._entry_late_rows: codec.ExpiryClients = {}
+        """The row key and the sequence of each late result of the current log entry."""
         self._expiry_rows: dict[int, bytes | None] = {}
         self._has_read_all_expiry_rows = False
 
@@ -114,26 +133,32 @@ class Sessions:
         transaction: Transaction,
         result: CommitResult,
         index: int,
-        owner: str,
+        level: int,
     ) -> None:
         """Stores the result of an op id that `find_result` found to be new.
 
-        `owner` becomes the session's user, unless it has one.
+        The submission's user becomes the session's, unless it has one.
         """
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._sessions[client_id]
         if session is None:
             session = self._sessions[client_id] = Session(0, 0, 0, 0)
-        session.user = session.user or owner
-        stored_results = self._entry_results.get(client_id)
+        session.user = session.user or submission.user
+        session.last_index = index
+        self._changed_clients.add(client_id)
+        keeps_order = level >= BOUNDED_WORK_LEVEL
+        is_late = keeps_order and sequence < session.highest
+        stored_results = StoredResults({}, {}) if is_late else self._entry_results.get(client_id)
         if stored_results is None:
-            stored_results = self._entry_results[client_id] = StoredResults({}, {})
-            self._changed_clients.add(client_id)
-            session.last_index = index
+            stored_results = self._entry_results[client_id] = StoredResults({}, {}, keeps_order)
         if isinstance(result, Committed):
             stored_results.committed[sequence] = result.commit_ts
         else:
             stored_results.rejected[sequence] = codec.fingerprint(submission.transaction), result
+        if is_late:
+            key = late_result_key(client_id, sequence)
+            self._late_rows[key] = codec.encode_results(stored_results)
+            self._entry_late_rows[key] = sequence
         if sequence > session.highest:
             session.highest = sequence
         if submission.acknowledged_through > session.acknowledged:
@@ -143,9 +168,9 @@ class Sessions:
 
     def end_entry(self, index: int, committed_at_us: int, commit_ts: int) -> None:
         """Builds the rows of the log entry's results, and the row by which they expire."""
-        if not self._entry_results:
+        if not (self._entry_results or self._entry_late_rows):
             return
-        clients = {}
+        clients, self._entry_late_rows = self._entry_late_rows, {}
         for client_id, stored_results in self._entry_results.items():
             highest = clients[client_id] = max(
                 [*stored_results.committed, *stored_results.rejected]
@@ -168,8 +193,7 @@ class Sessions:
             entry_at_us, entry_commit_ts = codec.decode_expiry_age(row)
             if entry_at_us >= oldest_us or entry_commit_ts >= commit_ts:
                 return
-            for client_id, highest in codec.decode_expiry_clients(row).items():
-                self._expire_client(client_id, highest, index, entry_commit_ts)
+            self._expire_entry(codec.decode_expiry_clients(row), index, entry_commit_ts)
             self._expiry_rows[index] = None
             self.results_from = index + 1
 
@@ -187,15 +211,25 @@ class Sessions:
             return oldest_us, False
         return entry_at_us, entry_commit_ts < commit_ts
 
-    def _expire_client(self, client_id: bytes, highest: int, index: int, commit_ts: int) -> None:
-        session = self._session(client_id)
-        if session is None:
-            raise InvariantViolation(f"client {client_id.hex()} has stored results but no session")
-        self._changed_clients.add(client_id)
-        self._rows.setdefault(client_id, {})[highest] = None
-        if highest > session.acknowledged:
-            session.expired = max(session.expired, highest)
-        if session.last_index == index:
+    def _expire_entry(self, clients: codec.ExpiryClients, index: int, commit_ts: int) -> None:
+        ended = []
+        for name, highest in clients.items():
+            client_id = name[:CLIENT_ID_BYTES]
+            session = self._session(client_id)
+            if session is None:
+                raise InvariantViolation(
+                    f"client {client_id.hex()} has stored results but no session"
+                )
+            self._changed_clients.add(client_id)
+            if name == client_id:
+                self._rows.setdefault(client_id, {})[highest] = None
+            else:
+                self._late_rows[name] = None
+            if highest > session.acknowledged:
+                session.expired = max(session.expired, highest)
+            if session.last_index == index:
+                ended.append(client_id)
+        for client_id in ended:
             self._sessions[client_id] = None
             self.floor = max(self.floor, commit_ts + 1)
 
@@ -221,7 +255,11 @@ class Sessions:
         return session
 
     def _search(self, client_id: bytes, sequence: int) -> StoredResult | None:
-        """Searches the results of this batch, then those in the store."""
+        """Searches the late results, the others of this batch, and then those in the store."""
+        key, late_rows = late_result_key(client_id, sequence), self._late_rows
+        late_row = late_rows[key] if key in late_rows else self._view.get(Table.RESULTS, key)
+        if late_row is not None:
+            return codec.decode_results(late_row).get(sequence)
         stored_results = self._entry_results.get(client_id)
         stored_result = None if stored_results is None else stored_results.get(sequence)
         if stored_result is not None:
@@ -238,13 +276,14 @@ class Sessions:
         start = sequence
         while True:
             row = self._view.first(Table.RESULTS, results_key(client_id, start))
-            if row is None or not row[0].startswith(client_id):
+            if row is None or row[0][:-8] != client_id:
                 return None
             highest = number_of(row[0])
             # Rows deleted in this batch are still in the store.
             if highest not in changed_rows:
-                stored_result = codec.decode_results(row[1]).get(sequence)
-                if stored_result is not None:
+                stored_results = codec.decode_results(row[1])
+                stored_result = stored_results.get(sequence)
+                if stored_result is not None or stored_results.is_in_order:
                     return stored_result
             start = highest + 1
 
@@ -263,6 +302,11 @@ class Sessions:
                     puts.append((Table.RESULTS, key, row))
                 else:
                     deletes.append((Table.RESULTS, key))
+        for key, row in self._late_rows.items():
+            if row is not None:
+                puts.append((Table.RESULTS, key, row))
+            else:
+                deletes.append((Table.RESULTS, key))
         for index, row in self._expiry_rows.items():
             if row is not None:
                 puts.append((Table.RESULT_EXPIRIES, u64(index), row))
@@ -338,7 +382,7 @@ def _matches(
     row: EventOperationRow, operation: Operation, action: ActionRow, record: bytes
 ) -> bool:
     """Whether `row` is the result of this operation."""
-    key = row.key[:-_APPEND_SUFFIX_LENGTH] if action.action == Action.APPEND else row.key
+    key = row.key[:-APPEND_SUFFIX_LENGTH] if action.action == Action.APPEND else row.key
     names = row.namespace, row.agent_id, key
     if names != (operation.namespace, operation.agent_id, operation.key):
         return False

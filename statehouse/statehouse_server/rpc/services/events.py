@@ -4,14 +4,14 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
 
 from statehouse_server.core import limits
-from statehouse_server.core.model import Event
+from statehouse_server.core.model import Event, Record
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.filtering import without_unreadable_reads
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire.events import event_field, replay_response
-from statehouse_server.rpc.wire.previews import truncate_event
+from statehouse_server.rpc.wire.previews import truncate_event, truncate_record
 
 _WINDOW_COMMITS = 16_384
 """How many commits are scanned between progress reports to the client."""
@@ -65,6 +65,7 @@ class EventScope:
             complete=self.complete,
             follows=self.follows,
             read_ahead=batch_size,
+            truncate=self._truncate,
         )
         caller, max_bytes = self.caller, self.preview_bytes
         if caller is not None:
@@ -72,6 +73,9 @@ class EventScope:
         if max_bytes is None:
             return events
         return (None if event is None else truncate_event(event, max_bytes) for event in events)
+
+    def _truncate(self, record: Record) -> Record:
+        return record if self.preview_bytes is None else truncate_record(record, self.preview_bytes)
 
 
 class EventReader:

@@ -74,11 +74,7 @@ def truncate_event(event: Event, max_bytes: int, full_key: str = "") -> Event:
         else _truncate(row.kind, value, max_bytes)
         for row, value in zip(event.rows, event.values, strict=True)
     ]
-    context = event.context or Context()
-    before = [
-        None if record is None else truncate_record(record, max_bytes) for record in context.before
-    ]
-    return structs.replace(event, values=values, context=structs.replace(context, before=before))
+    return structs.replace(event, values=values, context=event.context or Context())
 
 
 def _truncate(kind: int, value: bytes, max_bytes: int) -> bytes:

@@ -199,10 +199,7 @@ def masked_event(event: Event, segments: Sequence[LineageSegment]) -> Event:
             values=[codec.ERASED if is_hidden else value for is_hidden, value in values],
             salts=[b"" if is_hidden else salt for is_hidden, salt in salts],
         )
-    if event.context is None or not event.context.before:
-        return event
-    before = [record and _masked_record(record, segments) for record in event.context.before]
-    return structs.replace(event, context=structs.replace(event.context, before=before))
+    return event
 
 
 def _segment_at(segments: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
@@ -223,7 +220,8 @@ def _is_masked_write(
     )
 
 
-def _masked_record(record: Record, segments: Sequence[LineageSegment]) -> Record:
+def masked_record(record: Record, segments: Sequence[LineageSegment]) -> Record:
+    """Returns a record as erased if these segments mask it, otherwise unchanged."""
     mask = _segment_at(segments, record.commit_ts).mask
     if record.kind == _TOMBSTONE or not mask.covers(terminated(record.key), record.commit_ts):
         return record

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.retention.pins import Pins
 from statehouse_server.core.apply.retention.policy import RetentionPolicy
 from statehouse_server.core.apply.retention.trimming import Trimmed, Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
@@ -38,9 +39,11 @@ class Retention:
         rules = {namespace: others if rule.deleted else [*others, rule]}
         horizon = now_us - limits.DEDUP_WINDOW_US, False
         total, sweep = Trimmed(), Sweep()
+        pins = Pins(self._rows, Commits(self._rows))
         while not sweep.ended_at_us:
-            step = Trimming(self._rows, Commits(self._rows), now_us, horizon, sweep, rules)
+            step = Trimming(self._rows, Commits(self._rows), now_us, horizon, sweep, rules, pins)
             step.run()
+            pins.stale.clear()
             sweep = step.sweep
             for name in Trimmed.__slots__:
                 setattr(total, name, getattr(total, name) + getattr(step.trimmed, name))

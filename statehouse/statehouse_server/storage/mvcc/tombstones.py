@@ -34,6 +34,8 @@ _RECENT_WRITES_MAX: Final = 1024
 
 _LATER_EVENTS_MAX = 256
 """A scan stops skipping once the agent has more events than this after the view."""
+_EVENT_BYTES = 2048
+"""An event counts once more for each this many bytes, since all are decoded without a pause."""
 
 
 class TombstoneRangeCache:
@@ -208,6 +210,8 @@ class TombstoneSkipper:
         return live
 
     def _read_later_events(self) -> None:
+        if self._events > _LATER_EVENTS_MAX:
+            return
         start = self._agent + u64(self._since)
         walk = self._rows.forward(Table.AGENT_EVENTS, start, self._agent)
         for key, _ in islice(walk, _LATER_EVENTS_MAX + 1 - self._events):
@@ -218,6 +222,9 @@ class TombstoneSkipper:
                 if compacted_range_at(self._rows, number_of(key)) is None:
                     raise missing_event(number_of(key))
                 continue
+            self._events += len(row) // _EVENT_BYTES
+            if self._events > _LATER_EVENTS_MAX:
+                return
             operations = codec.decode_event(row).operations
             if any(
                 operation.key in (system_records.REMOVED, system_records.ERASED)

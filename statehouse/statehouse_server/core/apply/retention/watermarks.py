@@ -31,6 +31,8 @@ EVERYTHING: Final = b"\xfe"
 """The key of the `TrimWatermark` of all namespaces together."""
 FREEING: Final = b"\xfd"
 """The key of the row key at which the next step continues to free a removed agent's keys."""
+INDEXING: Final = b"\xfc"
+"""The key of the row key at which the next step continues to index the pins of forks."""
 
 
 class CompactedRange(NamedTuple):
