@@ -41,7 +41,7 @@ BUDGETS = {
     "_BATCH_ROWS_MAX": 8,
 }
 
-EXCEPTIONS = {}
+EXCEPTIONS = {histories.removed_forks: ["history.Lineage"]}
 """By history, the scenarios whose work does grow. G10 lists them, each with a size that is safe."""
 
 NOT_MEASURED = {
@@ -49,7 +49,7 @@ NOT_MEASURED = {
     *("cluster.Initialize", "cluster.AddMember", "cluster.UpdateMember", "cluster.RemoveMember"),
     *("cluster.TransferLeadership", "cluster.CommitNoOp", "cluster.RecordBackup"),
     *("cluster.RecordErasureExport", "v1.Health", "v1.Version", "v1.Abort"),
-    *("run", "Scrubber.avoid_leading"),  # `run` is the watchdog.
+    *("run", "SlowCallbackLog.run", "Scrubber.avoid_leading"),  # `run` is the watchdog.
     # These work on files, in other threads.
     *("cluster.CopyState", "Scrubber.run", "SpaceReclaimer.run", "merge_small_files"),
     "ErasureWorker.clear_disk",

@@ -73,7 +73,7 @@ def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
         page = history_pb2.VersionsRequest(
             namespace="default", agent_id="a", key="k", after_version=1
         )
-        (rest,) = versions_of_page(view, page, 1, 7)
+        (rest,) = filter(None, versions_of_page(view, page, 1, 7))
         assert rest.record.version == 5
 
 

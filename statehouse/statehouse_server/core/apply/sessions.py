@@ -21,9 +21,9 @@ lost, duplicated, delayed or reordered. Such a rejection means only that the win
 never claims that nothing was written.
 
 A search reads two rows, however many results the client has. From `BOUNDED_WORK_LEVEL`, a result
-whose sequence is below `highest` is *late*, and gets a row of its own. The shared rows then hold
-ascending runs of sequences, so only the first with a key of at least s can hold s, and the search
-ends there. The rows of earlier levels have lower keys, and expire within the window.
+is *late* if an earlier log entry has a higher sequence, and gets a row of its own. The shared rows
+then hold ascending runs of sequences, so only the first with a key of at least s can hold s, and
+the search ends there. The rows of earlier levels have lower keys, and expire within the window.
 
 A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a
 client that fetches the current commit_ts when it starts is at or above the floor. Until such a
@@ -97,6 +97,8 @@ class Sessions:
         self._changed_clients: set[bytes] = set()
         self._entry_results: dict[bytes, StoredResults] = {}
         """The results of the current log entry, by client."""
+        self._earlier_highest: dict[bytes, int] = {}
+        """The highest sequence of each of those clients before that entry."""
         self._rows: dict[bytes, dict[int, bytes | None]] = {}
         """Result rows changed in this batch, by client and highest sequence; None if deleted."""
         self._late_rows: dict[bytes, bytes | None] = {}
@@ -147,10 +149,11 @@ class Sessions:
         session.last_index = index
         self._changed_clients.add(client_id)
         keeps_order = level >= BOUNDED_WORK_LEVEL
-        is_late = keeps_order and sequence < session.highest
+        is_late = keeps_order and sequence < self._earlier_highest.get(client_id, session.highest)
         stored_results = StoredResults({}, {}) if is_late else self._entry_results.get(client_id)
         if stored_results is None:
             stored_results = self._entry_results[client_id] = StoredResults({}, {}, keeps_order)
+            self._earlier_highest[client_id] = session.highest
         if isinstance(result, Committed):
             stored_results.committed[sequence] = result.commit_ts
         else:
@@ -177,7 +180,7 @@ class Sessions:
             )
             self._rows.setdefault(client_id, {})[highest] = codec.encode_results(stored_results)
         self._expiry_rows[index] = codec.encode_result_expiry((committed_at_us, commit_ts), clients)
-        self._entry_results = {}
+        self._entry_results, self._earlier_highest = {}, {}
 
     def expire(self, committed_at_us: int, commit_ts: int, entries: int) -> None:
         """Deletes the results of up to `entries` log entries that are older than the window.
