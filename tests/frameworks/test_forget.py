@@ -190,9 +190,12 @@ def test_an_unsafe_request_is_rejected(ctl, arguments):
 def test_nothing_is_erased_after_a_typo_or_without_confirmation(ctl, client):
     chat(client, "t", "u1")
     head = client.head()
-    assert "no memory or" in ctl(*BOTH, "--memories=memories/u", *CONFIRMED, code=1)
+    assert "no memory or" in ctl(
+        "--memories=memories/u1", "--memories=memories/u", *CONFIRMED, code=1
+    )
     assert "too long" in ctl(*BOTH, "--memories=memories/" + "long" * 300, *CONFIRMED, code=1)
-    assert "no thread matches" in ctl("user_id=u", *CONFIRMED, code=1)
+    assert "no thread matches" in ctl("userid=u1", *CONFIRMED, code=1)
+    assert "found nothing to erase" in ctl("user_id=u", *CONFIRMED)
     assert "is not proposed" in ctl(*BOTH, "--erase=other", *CONFIRMED, code=1)
     for selected in ("t", "memories/u1/note"):
         assert "cannot be kept" in ctl(*BOTH, f"--keep={selected}", *CONFIRMED, code=1)
@@ -447,7 +450,8 @@ def test_a_checked_user_id_enters_no_hash(ctl, client, url, capsys):
     head, command = client.head().commit_ts, (f"user_id={EMAIL}", f"--check={EMAIL.upper()}", *JSON)
     assert names(ctl(*command), "erased") == ["t"]
     assert {event.metadata.run_id for event in client.replay(start_ts=head + 1)} == {""}
-    (problem,) = ctl(*command, code=1)["problems"]
+    assert ctl(*command)["is_complete"]
+    (problem,) = ctl(f"email={EMAIL}", *command[1:], code=1)["problems"]
     assert "cannot be told from a mistyped filter" in problem
     assert run(["--url", url, *problem.split("`")[1].split()[1:]]) == 0
     listed = json.loads(capsys.readouterr().out.splitlines()[0])["erasures"]
@@ -556,7 +560,7 @@ def test_a_thread_with_another_value_of_the_filters_name_is_attributed(client):
 
 def test_an_acceptance_is_not_recorded_if_nothing_was_erased(ctl, client):
     talk(client, "anonymous", {})
-    assert "was not recorded" in ctl("user_id=typo", "--accept=no-user=1", *CONFIRMED, code=1)
+    assert "found nothing to erase" in ctl("user_id=u1", "--accept=no-user=1", *CONFIRMED)
     assert acceptances_in(client) == []
 
 
@@ -711,7 +715,7 @@ def test_a_customer_whose_only_thread_is_shared_and_kept_was_found(ctl, client):
     report = ctl("user_id=u1", "--keep=t", "--accept=no-user=1", *JSON)
     assert (names(report, "kept"), len(acceptances_in(client))) == (["t"], 1)
     assert len(StatehouseSaver(client).get({"configurable": {"thread_id": "t"}})["channel_values"])
-    assert "no thread matches" in ctl("user_id=typo", "--keep=t", *CONFIRMED, code=1)
+    assert "no thread matches" in ctl("userid=u1", "--keep=t", *CONFIRMED, code=1)
 
 
 @pytest.mark.parametrize("text", ["30", "-7", "days: 30", '{"days": 30}', "phone=5550199"])
@@ -999,6 +1003,8 @@ def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
         accepted = {"accept-no-user": "on", "count-no-user": "2", "understood": "on"}
         result = text_of(submit(browser, form, **fields_in(page), **accepted).text)
         assert "Erased, but not checked" in result
+        nobody = form.replace("user_id=u1", "user_id=u7")
+        assert "Nothing found" in text_of(submit(browser, nobody, **accepted).text)
 
         page = submit(browser, form, checks=EMAIL, preview="1").text
         assert json.loads(fields_in(page)["choices"]) == ["chat/imported"]

@@ -484,7 +484,6 @@ def test_a_store_or_saver_that_may_not_read_the_other_writes_and_warns(tmp_path,
     assert "may not read the thread" in caplog.text
 
 
-@pytest.mark.usefixtures("commands")
 @pytest.mark.parametrize("has_gap", [False, True])
 @pytest.mark.slow
 def test_the_documented_tool_deletes_its_own_users_data(client, url, monkeypatch, has_gap):

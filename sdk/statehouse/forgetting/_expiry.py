@@ -33,9 +33,9 @@ from statehouse.errors import (
     StaleOwnerError,
     StatehouseError,
 )
-from statehouse.forgetting._customer import failures
 from statehouse.forgetting._customer.model import ProgressCallback
 from statehouse.forgetting._customer.threads import ThreadSelector
+from statehouse.forgetting._failures import failure_of_item, interruption
 from statehouse.integrations.langgraph._decoder.summary import finished_threads
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
@@ -451,7 +451,8 @@ async def expire(
         outcome.waiting = await executor.wait_for_disks(wait_s, progress)
     except StatehouseError as error:
         names = [thread.agent_id for thread in outcome.threads]
-        failures.add_progress(error, "erased" if plan.erase else "deleted", names)
+        if names:
+            raise interruption(error, "erased" if plan.erase else "deleted", names) from error
         raise
     return outcome
 
@@ -482,7 +483,7 @@ class _Executor:
             try:
                 spare_reason = await self._try_expire(thread.agent_id)
             except StatehouseError as error:
-                outcome.failed.append((thread, await failures.failure_of_item(self._client, error)))
+                outcome.failed.append((thread, await failure_of_item(self._client, error)))
                 continue
             if spare_reason is None:
                 outcome.threads.append(thread)

@@ -45,29 +45,33 @@ def fail_second_thread(monkeypatch):
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [(FORGET, "not erased:\n  thread t2: busy"), (EXPIRE, "failed for t2: busy")],
+    [(FORGET, "not erased:\n  thread t2: "), (EXPIRE, "failed for t2: ")],
 )
 def test_the_other_items_are_erased(ctl, client, fail_second_thread, command, expected):
     fail_second_thread(lambda: OverloadedError("busy; nothing was written"))
     result = ctl(*command)
     assert (result.code, client.list_agents()) == (1, ["t2"])
     assert result.out.startswith("erased")
-    assert expected in result.out
-    assert "nothing was" not in result.out + result.err
+    assert f'{expected}one call failed with "busy; nothing was written"' in result.out
+    assert (result.out + result.err).count("nothing was") == 1
 
 
 @pytest.mark.parametrize("command", [FORGET, EXPIRE])
 def test_losing_the_cluster_names_what_was_erased(ctl, client, fail, fail_second_thread, command):
+    message = "no leader; nothing was written"
+    error = NoLeaderError(message)
+
     def lose_cluster():
         fail(AsyncStatehouse, "head", NoLeaderError("no leader"))
-        return NoLeaderError("no leader; nothing was written")
+        return error
 
     fail_second_thread(lose_cluster)
     result = ctl(*command)
     (erased,) = {"t1", "t2", "t3"} - set(client.list_agents())
     assert result.code
-    assert f"erased {erased}; then a call failed: no leader" in result.err
-    assert "nothing was" not in result.out + result.err
+    assert f'erased {erased}; then one call failed with "{message}"' in result.err
+    assert (result.out + result.err).count("nothing was") == 1
+    assert str(error) == message
 
 
 def test_forget_reads_back_an_erasure_whose_response_was_lost(ctl, client, fail_second_thread):

@@ -1,1 +1,1 @@
-"""Erases a customer's threads and memories, for the console and the CLI. Start at `procedure`."""
+"""Erases a customer's threads and memories. Start at `procedure`."""

@@ -10,7 +10,7 @@ kinds of evidence tie one to a customer:
 Names and the metadata of commits are never erased, so the first and the last still work after the
 thread or the memory has been erased.
 
-The node indexes all three, so no query here reads another customer's memories.
+The node indexes all three, so no search here reads another customer's memories.
 """
 
 from collections.abc import AsyncIterator, Collection, Mapping
@@ -35,11 +35,11 @@ async def resolve_name(client: AsyncStatehouse, name: str) -> list[Item]:
     """Return what the operator means by the name of a memory or of a memory namespace.
 
     `memories/u1` can be the namespace ("memories", "u1"), or the item "u1" in ("memories",). If
-    both exist, the namespace is selected and the item is only proposed.
+    both exist, the namespace is selected and the item is only proposed. If neither ever existed,
+    the result is empty.
 
     Raises:
         InvalidRequestError: The namespace's name is so long that others share its key prefix.
-        NotFoundError: Neither a namespace nor an item ever had this name.
     """
     labels = store_layout.parse_namespace(name)
     items = []
@@ -61,17 +61,51 @@ async def resolve_name(client: AsyncStatehouse, name: str) -> list[Item]:
             else:
                 items.append(Item("memory", address, state="selected"))
 
-    if items:
-        return items
-    if not can_select_namespace:
+    if not items and not can_select_namespace:
         raise InvalidRequestError(
             "that memory namespace is too long to be told apart from others, so nothing was"
             " erased; name its memories one by one"
         )
-    raise NotFoundError(
-        f"there is no memory or memory namespace {name}, so nothing was erased; check its name,"
-        " or leave it out"
-    )
+    return items
+
+
+async def may_be_mistyped(
+    client: AsyncStatehouse, name: str, customer_ids: Collection[str]
+) -> bool:
+    """Return whether a name that never existed may be a typo, rather than just unused.
+
+    A customer without memories has no `memories/u1`, but other customers have created its parent.
+    Nobody else creates anything from the customer's id on, so the parent that counts for
+    `users/u1/notes` is `users`, and `u1/notes` needs none. A typo after the id hides nothing,
+    because `named_after` finds all that is below the id.
+    """
+    labels = store_layout.parse_namespace(name)
+    for depth, label in enumerate(labels):
+        if label in customer_ids:
+            return depth > 0 and not await _namespace_existed(client, labels[:depth])
+    return not await _namespace_existed(client, labels[:-1])
+
+
+async def is_customers_namespace(
+    client: AsyncStatehouse, name: str, customer_ids: Collection[str]
+) -> bool:
+    """Return whether a name is the customer's id below a known namespace, as `memories/u1` is."""
+    try:
+        labels = store_layout.parse_namespace(name)
+    except InvalidRequestError:  # It may be the name of a thread.
+        return False
+    ends_with_id = bool(labels) and labels[-1] in customer_ids
+    return ends_with_id and await _namespace_existed(client, labels[:-1])
+
+
+async def _namespace_existed(client: AsyncStatehouse, labels: store_layout.Namespace) -> bool:
+    if not labels:
+        return False
+    address = _namespace_address(labels)
+    # One live key settles it, whereas a dry run would count the memories of all customers.
+    if await client.list_keys(address.agent_id, prefix=address.prefix, limit=1):
+        return True
+    return await _ever_existed(client, address)
 
 
 async def _ever_existed(client: AsyncStatehouse, address: Address) -> bool:

@@ -115,6 +115,11 @@ class Request:
         return gap.count <= self.accept.get(gap.kind, 0)
 
     @property
+    def customer_ids(self) -> set[str]:
+        """The values in the filter that identify the customer."""
+        return set(identifying_conditions(self.filter).values())
+
+    @property
     def run_id(self) -> str:
         """A hash of the selection, by which a later attempt recognizes this request's erasures.
 
@@ -446,6 +451,7 @@ class Report:
         imported_for_others: How many imported memories are named after other known users.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
+        may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
     """
 
     request: Request
@@ -456,6 +462,7 @@ class Report:
     imported_for_others: int = 0
     check: Check | None = None
     waiting: tuple[str, ...] = ()
+    may_be_mistyped: bool = False
 
     def with_unknown(self, text: str) -> "Report":
         """Return the report with one more reason why something may be missing, unless it has it."""
@@ -522,12 +529,18 @@ class Report:
     def problems(self) -> list[str]:
         """After `forget`: why the request has not succeeded. Empty if it has."""
         problems = []
-        if self.request.filter and not self._has_found_customer():
-            problems.append(self._no_match_problem())
         if selected := self.having("selected"):
             problems.append(
                 f"{len(selected):,} item(s) were written after the preview; repeat the request"
             )
+        return problems + self.expected_problems
+
+    @property
+    def expected_problems(self) -> list[str]:
+        """The problems that erasing the selected items would not solve."""
+        problems = []
+        if self.may_be_mistyped:
+            problems.append(self._no_match_problem())
         if failed := self.having("failed"):
             problems.append(f"{len(failed):,} item(s) could not be erased")
         if undecided := self.having("proposed", "shared"):
@@ -545,29 +558,12 @@ class Report:
         problems.extend(self.unknown)
         return problems
 
-    def _has_found_customer(self) -> bool:
-        """Return whether the filter has led to any data, which shows that it is not mistyped."""
+    @property
+    def has_thread(self) -> bool:
+        """Whether the request has led to a thread, even one that is shared or erased by now."""
         chosen = self.having("selected", "erased", "failed")
         has_shared_item = any(item.is_shared for item in self.items)
-        if has_shared_item or any(item.kind == "thread" for item in chosen):
-            return True
-
-        # A customer whose threads have all expired still has memories. Those prove the filter
-        # right only if it is nothing but the user, since no other condition applies to memories,
-        # and if a check confirms that no thread was missed.
-        users = user_conditions(self.request.filter)
-        users_only = ThreadFilter(where=tuple(f"{name}={value}" for name, value in users.items()))
-        if self.check is None or self.request.filter.query() != users_only.query():
-            return False
-        for item in chosen:
-            # `user_id=u7 --memories memories/u1` erases memories/u1 whoever u7 is, so a memory
-            # that the operator named counts only if its name has the user's id.
-            if item.name not in self.request.memories:
-                return True
-            labels = {unquote(label) for label in item.name.split("/")}
-            if not labels.isdisjoint(users.values()):
-                return True
-        return False
+        return has_shared_item or any(item.kind == "thread" for item in chosen)
 
     def _no_match_problem(self) -> str:
         if self.request.may_store_run_id:

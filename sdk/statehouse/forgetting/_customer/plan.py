@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.imports import is_copy_incomplete
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
@@ -33,9 +34,10 @@ from statehouse.forgetting._customer.model import (
     ProgressCallback,
     Report,
     Request,
-    identifying_conditions,
+    user_conditions,
 )
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
+from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.pydantic_ai.layout import shared_store_problem, shared_stores
 from statehouse.models.retention import ErasureStatus
 
@@ -115,7 +117,10 @@ class Planner:
         if self._request.filter:
             for agent_id in self._shared_stores:
                 self._note_unknown(shared_store_problem(agent_id))
-        return Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
+        report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
+        if self._request.filter and not report.has_thread:
+            return replace(report, may_be_mistyped=await self._may_be_mistyped(now))
+        return report
 
     async def _follow_and_decide(self) -> None:
         while self._leads or self._new_proposals:
@@ -128,7 +133,7 @@ class Planner:
         """Add the threads that the filter matches and the memories that the request names."""
         found = await self._threads.select(now)
         for name in self._request.memories:
-            found += await memories.resolve_name(self._client, name)
+            found += await self._named_memories(name)
         selected = []
         for item in found:
             if item.state == "selected":
@@ -141,6 +146,45 @@ class Planner:
         for number, item in enumerate(selected, start=1):
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
+
+    async def _named_memories(self, name: str) -> list[Item]:
+        """Return what a name stands for. A missing one never saves a customer's threads."""
+        if items := await memories.resolve_name(self._client, name):
+            return items
+        if not self._request.filter:
+            raise NotFoundError(
+                f"there is no memory or memory namespace {name}, so nothing was erased; check its"
+                " name"
+            )
+        if await memories.may_be_mistyped(self._client, name, self._request.customer_ids):
+            self._note_unknown(
+                f"there is no memory or memory namespace {name}, nor any beside it; check its name,"
+                " or leave it out if no customer has memories there"
+            )
+        return []
+
+    async def _may_be_mistyped(self, now: datetime) -> bool:
+        """Return whether a filter that matches nothing may have missed the customer's threads.
+
+        It has not if it names a user who has no threads at all. But `userid=u1` names no user. And
+        if u1 has threads, then `user_id=u1 plan=fre` has missed them, and so has
+        `user_id=u7 --memories memories/u1`.
+        """
+        users = user_conditions(self._request.filter)
+        if not users:
+            return True
+        possible_ids = set(users.values())
+        for name in self._request.memories:
+            labels = store_layout.parse_namespace(name)
+            if self._request.customer_ids.isdisjoint(labels):
+                possible_ids.update(labels)
+
+        user_name = min(users)  # Any name for users finds an id under all of them.
+        for user_id in sorted(possible_ids):
+            selector = ThreadSelector(self._client, ThreadFilter(where=(f"{user_name}={user_id}",)))
+            if any(item.state == "selected" for item in await selector.select(now)):
+                return True
+        return False
 
     async def _add_selected(self, item: Item) -> None:
         """Add an item that the request names, matches or has accepted, unless it is shared."""
@@ -230,7 +274,7 @@ class Planner:
 
     async def _propose_customers_memories(self, selected: list[Item]) -> None:
         """Propose the memories that have the customer's id in their name, or from their run."""
-        customer_ids = set(identifying_conditions(self._request.filter).values())
+        customer_ids = self._request.customer_ids
         for own in await memories.named_after(self._client, customer_ids):
             _reject_parent_namespace(own, selected)
             for address in await memories.memories_at(self._client, own):

@@ -55,7 +55,7 @@ from statehouse.errors import (
     PermissionDeniedError,
     StatehouseError,
 )
-from statehouse.forgetting._customer import check, failures, gaps
+from statehouse.forgetting._customer import check, gaps, memories
 from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
 from statehouse.forgetting._customer.model import (
     UNREADABLE,
@@ -66,6 +66,7 @@ from statehouse.forgetting._customer.model import (
     Request,
 )
 from statehouse.forgetting._customer.plan import Planner
+from statehouse.forgetting._failures import failure_of_item, interruption
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"
@@ -94,12 +95,12 @@ async def preview(
     Raises:
         InvalidRequestError: A decision contradicts the plan, or a named memory namespace is above
             the customer's own.
-        NotFoundError: A named memory never existed.
+        NotFoundError: The request names only memories, and one of them never existed.
     """
     client = client.with_options(stale=False)
     found = await (search or check.Search()).run(client, request.checks, progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
-    _reject_ineffective_decisions(plan)
+    await _reject_ineffective_decisions(client, plan)
     plan = _add_check(plan, found, assume_erased=plan.having("selected"))
     return await _add_gaps(client, plan, progress)
 
@@ -145,7 +146,7 @@ async def forget(
     search = search or check.Search()
     found = await search.run(client, request.checks if request.erase else (), progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
-    _reject_ineffective_decisions(plan)
+    await _reject_ineffective_decisions(client, plan)
     to_erase = _in_erasure_order(plan)
     if confirmed is not None:
         to_erase = [item for item in to_erase if item.name in confirmed]
@@ -164,7 +165,8 @@ async def forget(
         report = await _erase_verdicts(client, report, wait_s=wait_s, actor=actor, reason=reason)
         return await _record_acceptance(client, report, metadata)
     except StatehouseError as error:
-        failures.add_progress(error, "erased", [item.name for item in attempt.erased_items])
+        if names := [item.name for item in attempt.erased_items]:
+            raise interruption(error, "erased", names) from error
         raise
 
 
@@ -193,11 +195,14 @@ async def _verify(
     return await _add_gaps(client, report, progress)
 
 
-def _reject_ineffective_decisions(plan: Report) -> None:
+async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -> None:
     """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
-    if unknown_names := _unknown_names_to_erase(plan):
+    for name in _unknown_names_to_erase(plan):
+        # A script passes `--erase memories/$USER_ID` for a customer without memories too.
+        if await memories.is_customers_namespace(client, name, plan.request.customer_ids):
+            continue
         raise InvalidRequestError(
-            f"{unknown_names[0]} is not proposed, so nothing was erased. If it is this customer's"
+            f"{name} is not proposed, so nothing was erased. If it is this customer's"
             " thread and has no user, assign it with `statehousectl threads --assign-users`"
         )
     for item in plan.having("selected"):
@@ -297,7 +302,7 @@ async def _erase_items(
         try:
             status = await client.erase(**arguments, extra=erasure_extra(item), timeout=0)
         except StatehouseError as error:
-            attempt.failures[item.address] = await failures.failure_of_item(client, error)
+            attempt.failures[item.address] = await failure_of_item(client, error)
             if isinstance(error, OutcomeUnknownError):
                 attempt.in_doubt.append(item)
             continue
@@ -349,10 +354,11 @@ async def _erase_verdicts(
 async def _record_acceptance(
     client: AsyncStatehouse, report: Report, metadata: dict[str, Any]
 ) -> Report:
-    """Commit which gaps were accepted. If that is impossible, add a problem to the report.
+    """Commit which gaps were accepted. If that is refused, add a problem to the report.
 
     The record is an erasure, so that it needs no other permission and reaches the erasure log. It
-    has the kinds and counts, but no names.
+    has the kinds and counts, but no names. A customer without any data gets no erasure, and so no
+    record.
     """
     if not report.accepted_gaps:
         return report
@@ -360,11 +366,19 @@ async def _record_acceptance(
     reason = f"{metadata['reason']} (accepted without examination: {acceptances})"
     # An erasure needs an agent. If the customer's only thread is shared and stays, it is that one.
     shared = [item for item in report.items if item.is_shared]
+    was_refused = False
     for item in report.having("erased") + shared:
-        with suppress(NotFoundError, PermissionDeniedError, ManagedKeyError):
+        try:
             await _erase_nothing(client, item, metadata | {"reason": reason}, wait_s=0)
+        except NotFoundError:  # It was erased so long ago that retention removed its name.
+            continue
+        except (PermissionDeniedError, ManagedKeyError):
+            was_refused = True
+        else:
             return report
-    return report.with_unknown("the acceptance was not recorded, because nothing was erased")
+    if was_refused:
+        return report.with_unknown("the acceptance was not recorded, because you may not erase")
+    return report
 
 
 async def _erase_nothing(

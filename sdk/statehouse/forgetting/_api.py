@@ -1,0 +1,169 @@
+"""The public `forget`: checks a program's arguments, and runs `_customer/procedure.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
+
+from statehouse.conversations._decoding.tagging import as_label
+from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations.clients import for_both_clients
+from statehouse.errors import InvalidRequestError
+from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._results import ForgetIncompleteError, Report, public_report
+from statehouse.integrations.langgraph._format import store_layout
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
+
+
+@for_both_clients
+async def forget(
+    client: AsyncStatehouse,
+    /,
+    *,
+    metadata: Mapping[str, str | int | float | bool] | None = None,
+    tags: Iterable[str] = (),
+    memories: Iterable[tuple[str, ...] | str] = (),
+    check: Iterable[str] = (),
+    erase: Iterable[str] = (),
+    keep: Iterable[str] = (),
+    include_shared: bool = False,
+    accept: Mapping[str, int] | None = None,
+    reason: str = "",
+    actor: str = "",
+    dry_run: bool = False,
+    timeout: float | timedelta = 600.0,
+) -> Report:
+    """Permanently erase a customer's threads and memories, from all history and all disks.
+
+    Like `statehousectl forget --yes`, it erases only what is certainly the customer's, and takes
+    decisions about the rest as arguments. It also succeeds for a user who has no data, or was
+    forgotten before. After an error or a cancellation, make the same call again.
+
+    Args:
+        client: A client that may read and erase its whole namespace.
+        metadata: Whose threads to erase, such as `{"user_id": "u217"}`. Deleted threads and forks
+            are included. Values are compared as text, so 7 finds "7".
+        tags: Tags that the threads must all have.
+        memories: Namespaces of the LangGraph store to erase with all below them, or single items.
+            Each is a tuple of labels, as in `[("memories", "u217")]`, or a name with a slash from
+            a report. Prefer tuples, in which an id needs no escaping.
+        check: Texts that must no longer occur, such as an email address. All history is searched
+            for them, and what has them is proposed. They are not stored.
+        erase: The names of the proposals to erase.
+        keep: The names of the proposals and shared threads to keep.
+        include_shared: Also erase the threads that other users share.
+        accept: How many places may stay unexamined, by kind: `no-user`, `lost-link` or
+            `unsearched`. For example, `{"no-user": 20}`.
+        reason: Stored with each erasure and never erased, so name the request and not the person.
+            Required unless `dry_run` is set.
+        actor: Who erases. It is stored like the reason.
+        dry_run: Only report what would be erased and what would remain.
+        timeout: How long to wait for all members to clear their disks, in seconds or as a
+            timedelta. A member that has not done so by then is a problem.
+
+    Returns:
+        The report. It has no problems, unless this is a dry run.
+
+    Raises:
+        ForgetIncompleteError: The report has problems. A dry run never raises this.
+        InvalidRequestError: An argument is invalid, or a decision cannot apply. Nothing was erased.
+        NotFoundError: Only memories were named, and one never existed. Nothing was erased.
+        StatehouseError: No report could be made, as when the cluster is unavailable. Part of the
+            data may be erased.
+    """
+    # Not at the top, because the command line must show its help without loading gRPC.
+    from statehouse.forgetting._customer import procedure
+
+    request = Request(
+        ThreadFilter(where=_conditions(metadata or {}), tag=_strings(tags, "tags")),
+        memories=tuple(_memory_name(memory) for memory in memories),
+        include_shared=include_shared,
+        erase=frozenset(_strings(erase, "erase")),
+        keep=frozenset(_strings(keep, "keep")),
+        checks=_strings(check, "check"),
+        accept=_counts(accept or {}),
+    )
+    request.check_reason(reason, actor)
+    wait_s = _seconds(timeout)
+    now = datetime.max.replace(tzinfo=UTC)  # Only an age in the filter would use it.
+
+    if dry_run:
+        plan = await procedure.preview(client, request, now, _ignore_progress)
+        return public_report(plan, plan.expected_problems)
+    if not isinstance(reason, str) or not reason.strip():
+        raise _invalid('pass a reason to record, such as reason="request 4711"')
+    outcome = await procedure.forget(
+        client,
+        request,
+        now,
+        _ignore_progress,
+        confirmed=None,
+        wait_s=wait_s,
+        actor=actor,
+        reason=reason,
+    )
+    report = public_report(outcome, outcome.problems)
+    if report.problems:
+        raise ForgetIncompleteError(report)
+    return report
+
+
+def _conditions(metadata: Mapping[str, object]) -> tuple[str, ...]:
+    """Return metadata as the command takes it, so that either can continue the other's request."""
+    if not isinstance(metadata, Mapping):
+        raise _invalid('metadata must be a dict, such as {"user_id": "u217"}')
+    conditions = []
+    for name, value in metadata.items():
+        if not isinstance(name, str) or "=" in name:
+            raise _invalid(f"the metadata name {name!r} must be a string without '='")
+        text = as_label(value)
+        if text is None:
+            raise _invalid(f"the value of {name} must be a string, a number or a boolean")
+        conditions.append(f"{name}={text}")
+    return tuple(conditions)
+
+
+def _memory_name(memory: tuple[str, ...] | str) -> str:
+    if not isinstance(memory, str):
+        return store_layout.namespace_name(_strings(memory, "a memory's labels"))
+    # Taken as two names, `memories=("memories", "u217")` would erase every customer's memories.
+    if "/" not in memory:
+        raise _invalid('memories must be a list of tuples, such as [("memories", "u217")]')
+    return memory
+
+
+def _strings(values: Iterable[str], argument: str) -> tuple[str, ...]:
+    if isinstance(values, str) or not isinstance(values, Iterable):
+        raise _invalid(f"{argument} must be a list or tuple of strings")
+    strings = tuple(values)
+    if not all(isinstance(value, str) for value in strings):
+        raise _invalid(f"{argument} must have only strings")
+    return strings
+
+
+def _counts(accept: Mapping[str, int]) -> dict[str, int]:
+    if not isinstance(accept, Mapping):
+        raise _invalid('accept must be a dict, such as {"no-user": 20}')
+    for kind, count in accept.items():
+        if type(count) is not int or count < 0:
+            raise _invalid(f"the accepted count of {kind} must be an integer, and not negative")
+    return dict(accept)
+
+
+def _seconds(timeout: float | timedelta) -> float:
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    is_valid = isinstance(seconds, int | float) and seconds >= 0
+    if not is_valid:
+        raise _invalid("timeout must be a number of seconds or a timedelta, and not negative")
+    return seconds
+
+
+def _invalid(problem: str) -> InvalidRequestError:
+    return InvalidRequestError(f"{problem}; nothing was erased")
+
+
+def _ignore_progress(_step: str) -> None:
+    pass

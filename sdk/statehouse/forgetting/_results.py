@@ -1,0 +1,104 @@
+"""What the public `forget` returns and raises.
+
+These types are stable, so they have only what a program acts on. Unlike the working report in
+`_customer/model.py`, they do not hold the request, whose checked texts must reach no log.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+from statehouse.errors import StatehouseError
+from statehouse.forgetting._customer import model
+from statehouse.models.state import Model
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Item(Model):
+    """Something that holds, or may hold, the customer's data.
+
+    Attributes:
+        name: Its name for `erase=` and `keep=`, such as `ticket-7` or `memories/u217/address`.
+        kind: `thread`; `memory`, also for a namespace of them; `agent` if it has the customer's
+            attributes but is no thread; or `copy` if a fork or a merge may have copied values.
+        why: Why it was proposed, or why it is not erased, in words. May be empty.
+        forks: For a selected or shared item, the forks that would be erased with it.
+    """
+
+    name: str
+    kind: str
+    why: str
+    forks: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report(Model):
+    """What is erased and what remains, as read back from the cluster.
+
+    Attributes:
+        problems: Why the request has not succeeded, in words. Empty if it has. After a dry run,
+            the problems that would remain once `selected` is erased.
+        erased: What reads back as empty, including what earlier calls with this filter erased.
+        selected: What is yet to be erased. Except in a dry run, it was written during the call.
+        proposed: What may be the customer's. Pass each name in `erase=` or `keep=`.
+        shared: Threads that are someone else's too. Pass `include_shared=True`, or `keep=`.
+        kept: What `keep=` has kept.
+        failed: What could not be erased.
+        gaps: The names of what could not be examined, accepted or not, by the kinds of `accept=`.
+        findings: The names of the places in which a text of `check=` remains, or would remain.
+        waiting: The members that have not confirmed that they cleared their disks.
+    """
+
+    problems: tuple[str, ...]
+    erased: tuple[Item, ...]
+    selected: tuple[Item, ...]
+    proposed: tuple[Item, ...]
+    shared: tuple[Item, ...]
+    kept: tuple[Item, ...]
+    failed: tuple[Item, ...]
+    gaps: dict[str, tuple[str, ...]]
+    findings: tuple[str, ...]
+    waiting: tuple[str, ...]
+
+
+class ForgetIncompleteError(StatehouseError):
+    """`forget` erased what it could, but data of the customer may remain. It is safe to repeat.
+
+    Attributes:
+        report: What is erased, and what is left to do. Its `problems` are never empty.
+    """
+
+    def __init__(self, report: Report) -> None:
+        super().__init__(
+            f"{len(report.erased):,} item(s) are erased, but data of the customer may remain:"
+            f" {'; '.join(report.problems)}. Resolve that with this error's `report`, and repeat"
+            " the call"
+        )
+        self.report = report
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Task queues copy errors between processes, by default by passing the message to the class.
+        return type(self), (self.report,), vars(self)
+
+
+def public_report(report: model.Report, problems: list[str]) -> Report:
+    """Return the part of a working report that programs can rely on."""
+
+    def items(state: model.ItemState) -> tuple[Item, ...]:
+        return tuple(
+            Item(name=item.name, kind=item.kind, why=item.why, forks=item.forks)
+            for item in report.having(state)
+        )
+
+    findings = report.check.findings if report.check else ()
+    return Report(
+        problems=tuple(problems),
+        erased=items("erased"),
+        selected=items("selected"),
+        proposed=items("proposed"),
+        shared=items("shared"),
+        kept=items("kept"),
+        failed=items("failed"),
+        gaps={gap.kind: gap.names for gap in report.gaps},
+        findings=tuple(finding.name for finding in findings),
+        waiting=report.waiting,
+    )

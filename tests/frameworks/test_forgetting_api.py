@@ -1,0 +1,236 @@
+"""`statehouse.forgetting.forget`, and the guides' recipes that call it."""
+
+import json
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from fastapi.testclient import TestClient
+from langchain_core.messages import HumanMessage, RemoveMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.cli.main import run
+from statehouse.forgetting import ForgetIncompleteError, forget
+from statehouse.integrations.chat import Chat
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
+from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of
+from tests.helpers import markdown
+
+U1 = {"metadata": {"user_id": "u1"}, "memories": [("memories", "u1")], "reason": "request"}
+
+
+@pytest.fixture
+def client(url, monkeypatch):
+    monkeypatch.setenv("STATEHOUSE_URL", url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", uuid4().hex)
+    with Statehouse() as client:
+        yield client
+
+
+def say(client, thread, text, **metadata):
+    Chat(thread, client, metadata=metadata).append({"role": "user", "content": text})
+
+
+def remember(client, namespace, text):
+    StatehouseStore(client).put(namespace, "note", {"text": text})
+
+
+def names(items):
+    return [item.name for item in items]
+
+
+def recipe(page, text):
+    source = (Path(__file__).parents[2] / page).read_text("utf-8")
+    return next(snippet.code for snippet in markdown.snippets(page, source) if text in snippet.code)
+
+
+@pytest.mark.parametrize("has_thread", [False, True])
+@pytest.mark.parametrize("has_memory", [False, True])
+@pytest.mark.parametrize("option", ["--memories", "--erase"])
+def test_one_command_forgets_every_customer_twice(client, capsys, has_thread, has_memory, option):
+    say(client, "anonymous", "stays")
+    remember(client, ("memories", "u2"), "stays")
+    if has_thread:
+        say(client, "t", EMAIL, user_id="u1", shop="a")
+    if has_memory:
+        remember(client, ("memories", "u1"), EMAIL)
+    command = ["forget", "user_id=u1", "shop=a", option, "memories/u1", "--accept=no-user=1"]
+    for _ in range(2):
+        assert run([*command, *CONFIRMED]) == 0
+        assert ("found nothing" in capsys.readouterr().out) != (has_thread or has_memory)
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 2)
+
+
+@pytest.mark.parametrize("name", ["memoris/u1", "memories/archive/u1", "memoris/u1/notes"])
+def test_a_name_without_a_parent_is_a_problem_but_the_threads_are_erased(client, capsys, name):
+    say(client, "t", EMAIL, user_id="u1")
+    remember(client, ("memories", "u2"), "stays")
+    with pytest.raises(ForgetIncompleteError, match=name) as raised:
+        forget(client, **U1 | {"memories": [name]})
+    assert EMAIL not in history_of(client)
+    assert run(["forget", "user_id=u1", "--memories", name, *JSON]) == 1
+    assert json.loads(capsys.readouterr().out)["problems"] == list(raised.value.report.problems)
+
+
+@pytest.mark.parametrize("name", ["u1/notes", "users/u1/notes", "users/user-u1"])
+def test_a_customer_without_memories_is_forgotten_in_other_layouts(client, name):
+    remember(client, ("users", "u2", "notes"), "deleted")
+    StatehouseStore(client).delete(("users", "u2", "notes"), "note")
+    assert forget(client, **U1 | {"memories": [name]}).problems == ()
+
+
+def test_a_missing_memory_does_not_count_those_of_all_customers(client, monkeypatch):
+    remember(client, ("memories", "u2"), "stays")
+    erase, scopes = AsyncStatehouse.erase, set()
+
+    def noting_scope(self, **arguments):
+        scopes.add(arguments["key"] or arguments["prefix"])
+        return erase(self, **arguments)
+
+    monkeypatch.setattr(AsyncStatehouse, "erase", noting_scope)
+    forget(client, **U1)
+    assert scopes == {"u1/", ":u1"}
+
+
+def test_without_a_filter_a_missing_memory_is_an_error(client):
+    remember(client, ("memories", "u2"), "stays")
+    with pytest.raises(NotFoundError):
+        forget(client, **U1 | {"metadata": None})
+
+
+def test_only_what_is_certain_is_erased_until_the_arguments_decide(client):
+    say(client, "own", EMAIL, user_id="u1")
+    say(client, "anonymous", "stays")
+    for user in ("u1", "u2"):
+        say(client, "both", "stays", user_id=user)
+    remember(client, ("memories", "u1"), EMAIL)
+    remember(client, ("tips",), EMAIL)
+    before = history_of(client)
+
+    plan = forget(client, **U1, check=[EMAIL], dry_run=True)
+    assert names(plan.selected) == ["chat/own", "memories/u1"]
+    assert history_of(client) == before
+
+    with pytest.raises(ForgetIncompleteError) as raised:
+        forget(client, **U1, check=[EMAIL])
+    report = raised.value.report
+    assert (report.problems, sorted(names(report.erased))) == (plan.problems, names(plan.selected))
+    assert (names(report.proposed), names(report.shared)) == (["tips/note"], ["chat/both"])
+    assert (report.gaps, report.findings) == ({"no-user": ("chat/anonymous",)}, ("tips/note",))
+    copied = pickle.dumps(raised.value)
+    assert pickle.loads(copied).report == report
+    assert EMAIL.encode() not in copied
+
+    decisions = {"erase": ["tips/note"], "keep": ["chat/both"], "accept": {"no-user": 1}}
+    assert names(forget(client, **U1, check=[EMAIL], **decisions).kept) == ["chat/both"]
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 3)
+    forget(client, **U1, include_shared=True, accept={"no-user": 1})
+    assert history_of(client).count("stays") == 1
+
+
+def test_a_slash_in_an_id_does_not_reach_another_customers_memories(client):
+    remember(client, ("memories", "u2", "orders"), "stays")
+    remember(client, ("memories", "u2/orders"), EMAIL)
+    user = "u2/orders"
+    forget(client, metadata={"user_id": user}, memories=[("memories", user)], reason="request")
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        {"memories": ("memories", "u1")},
+        {"memories": "memories/u1"},
+        {"memories": [("memories", "")]},
+        {"memories": [("memories", None)]},
+        {"memories": [()]},
+        {"metadata": {"user_id": None}},
+        {"metadata": {"user_id": ""}},
+        {"metadata": "user_id=u1"},
+        {"metadata": {}, "memories": []},
+        {"check": "ada"},
+        {"keep": "chat/t"},
+        {"erase": ["chat/u1"]},
+        {"accept": {"no-user": "1"}},
+        {"reason": ""},
+        {"timeout": -1},
+    ],
+    ids=str,
+)
+def test_a_bad_argument_erases_nothing(client, mistake):
+    say(client, "t", EMAIL, user_id="u1")
+    remember(client, ("memories", "u2"), "stays")
+    before = history_of(client)
+    with pytest.raises(InvalidRequestError, match="nothing was erased"):
+        forget(client, **U1 | mistake)
+    assert history_of(client) == before
+
+
+def test_the_fastapi_guide_deletes_accounts_with_and_without_memories(client):
+    guide = {"__name__": "app"}
+    exec(recipe("docs/integrations/fastapi.md", "def delete_account"), guide)
+    texts = {"ada": "Remember my parrot", "bob": "I own a walrus", "cyd": "Remember my llama"}
+
+    def is_stored(user):
+        return any(page.matches for page in client.find_text(texts[user], history=True))
+
+    with TestClient(guide["app"]) as browser:
+        for user, text in texts.items():
+            browser.post(f"/users/{user}/threads/t-{user}/messages", json={"text": text})
+        assert StatehouseStore(client).list_namespaces() == [
+            ("memories", "ada"),
+            ("memories", "cyd"),
+        ]
+        assert all(map(is_stored, texts))
+        for user in ("ada", "bob", "ada", "never-chatted"):
+            assert browser.delete(f"/users/{user}").json() == {"deleted": True}
+        assert list(filter(is_stored, texts)) == ["cyd"]
+
+        say(client, "anonymous", "Hello")
+        with pytest.raises(ForgetIncompleteError, match="no user"):
+            browser.delete("/users/cyd")
+
+
+@pytest.mark.usefixtures("commands")
+@pytest.mark.slow
+def test_the_documented_copy_has_all_of_a_customers_data_and_nobody_elses(client, tmp_path):
+    saver = StatehouseSaver(client)
+    builder = StateGraph(MessagesState).add_node("bot", lambda _: None).add_edge(START, "bot")
+    graph = builder.compile(saver)
+
+    def turn(thread, message, user="u217"):
+        config = {"configurable": {"thread_id": thread, "user_id": user}}
+        graph.invoke({"messages": [message]}, config)
+
+    turn("-live", HumanMessage("long " * 200 + "own-removed", id="1"))
+    turn("-live", RemoveMessage("1"))
+    client.fork("-live", "fork")
+    turn("fork", "own-fork")
+    for text in ("own-first", "own-second"):
+        turn("reused", text)
+        saver.delete_thread("reused")
+    say(client, "chat", "own-chat", user_id="u217")
+    for text in ("own-replaced", "own-deleted"):
+        remember(client, ("memories", "u217", "orders"), text)
+    StatehouseStore(client).delete(("memories", "u217", "orders"), "note")
+    for user in ("u217", "u2"):
+        turn("shared", "foreign", user)
+    turn("other", "foreign", "u2")
+    remember(client, ("memories", "u2170"), "foreign")
+    remember(client, ("reviews", "u217"), "foreign")
+    say(client, "anonymous", "foreign")
+    before = history_of(client)
+
+    script = recipe("docs/sdk/erasure.md", "copy.txt")
+    listed = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, text=True)
+    copy = (tmp_path / "copy.txt").read_text("utf-8")
+    for text in ("removed", "fork", "first", "second", "chat", "replaced", "deleted"):
+        assert f"own-{text}" in copy
+    assert "foreign" not in copy
+    for name in ("left out: shared", "left out: reviews/u217/note", "1 thread(s) have no user"):
+        assert name in listed
+    assert history_of(client) == before
