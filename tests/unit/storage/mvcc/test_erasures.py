@@ -57,6 +57,25 @@ def test_first_of_two_writes_in_one_commit_reads_as_erased(store, writer):
     assert (before.version, before.kind, before.value, before.erased) == (1, 0, b"", True)
 
 
+@pytest.mark.parametrize(("scope", "left"), [({}, 0), ({"prefix": "k"}, 1), ({"before": 4}, 2)])
+def test_a_preview_is_the_same_at_every_step_of_an_erasure(store, writer, scope, left):
+    def versions_in_fork(previewed):
+        with store.view() as view:
+            rows = view.preview_erasure("default", previewed, Erasure(), lambda _: True)
+            return [row.version_count for row in rows if row and row.agent_id == "f"]
+
+    store.commit(writer.submit(write("k")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
+    numbers = range(3 * limits.ERASURE_ROWS_MAX)
+    store.commit(writer.submit(*(write(f"k{number}", agent="f") for number in numbers)))
+    store.commit(writer.submit(write("k0", agent="f"), write("other", agent="f")))
+    store.commit(writer.submit(system_operation(Erasure(**scope), agent="f")))
+    assert store.store.head.erasures
+    while store.store.head.erasures:
+        store.apply(entry_body(erases=True))
+        assert versions_in_fork("a") == versions_in_fork("f") == [left]
+
+
 def test_no_row_contains_the_erased_value(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("other", b'"open"')))
     store.commit(writer.submit(write("k", b'"secret too"')))
