@@ -5,7 +5,7 @@ transcript; or, for a `DeltaChannel`, as periodic snapshots plus the writes afte
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import dropwhile, takewhile
 from typing import Any, Final
 
@@ -181,8 +181,12 @@ class MessageChannel:
     async def _is_stored_again(self, checkpoint: Checkpoint) -> bool:
         """Whether a list can be read although its ancestors' cannot, as a branch rewrites it."""
         if self.name in checkpoint.descriptors:
-            return not await self._trimmed_placeholder(checkpoint)
-        return self.name in checkpoint.restored_seeds
+            if await self._trimmed_placeholder(checkpoint):
+                return False
+        elif self.name not in checkpoint.restored_seeds:
+            return False
+        # Retention may have trimmed the copy too, or only the first chunks of a snapshot.
+        return not any(map(_is_trimmed, await self.messages(checkpoint)))
 
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
         if parent is not None and await self._skips_snapshots(parent, child):
@@ -416,9 +420,9 @@ class MessageChannel:
                 break
             count *= 8
         chain = chain[max(snapshots, default=0) :]
-        restored_at = [item.commit_ts for item in chain[1:] if self.name in item.restored_seeds]
-        seed = replace(chain[0], commit_ts=restored_at[-1]) if restored_at else chain[0]
-        return seed if snapshots else None, chain
+        if not snapshots:
+            return None, chain
+        return await self._reader.locate_seed(chain[0], self.name, chain[1:]), chain
 
     async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
         """Apply the writes since the last snapshot as `add_messages` would."""

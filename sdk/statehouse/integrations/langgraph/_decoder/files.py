@@ -70,17 +70,16 @@ async def _since_snapshot(
 
     The results of all other tasks stay unread. They can be far larger, as screenshots are.
     """
-    seed, writers, restored_at = checkpoint, [], 0
+    seed, writers, descendants = checkpoint, [], []
     async for parent, seed in edges_back_from(reader, checkpoint):
         if FILES in seed.stored_channels or FILES not in seed.versions:
             break
         if parent is None:
             return replace(seed, loss=Placeholder.of("trimmed", "deleted checkpoints")), []
-        if FILES in seed.restored_seeds:
-            restored_at = restored_at or seed.commit_ts
+        descendants.append(seed)
         if writes_files(parent, seed):
             writers.append(parent)
-    return replace(seed, commit_ts=restored_at or seed.commit_ts), writers[::-1]
+    return await reader.locate_seed(seed, FILES, descendants), writers[::-1]
 
 
 def with_writes(files: Files | Placeholder, writes: Iterable[Any]) -> Files | Placeholder:

@@ -42,6 +42,7 @@ from statehouse.integrations.langgraph._format.layout import (
     time_of_id,
     unpack_records,
 )
+from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.models.state import Preview, StateResult
 
 _CHUNKS_MAX: Final = 50_000
@@ -395,6 +396,18 @@ class GraphReader:
         """Return the decoded values of channels, or None for those that have no value."""
         await self.chunks([item for pair in references for item in self._chunks_of(*pair)])
         return [await self._value(*pair) for pair in references]
+
+    async def locate_seed(
+        self, seed: Checkpoint, channel: str, descendants: Sequence[Checkpoint]
+    ) -> Checkpoint:
+        """Return the checkpoint of a delta channel's snapshot, with the commit to read that at."""
+        restored_at = [item.commit_ts for item in descendants if channel in item.restored_seeds]
+        for commit_ts in seed_commits(seed.commit_ts, restored_at):
+            located = replace(seed, commit_ts=commit_ts)
+            chunks = await self.chunks(self._chunks_of(located, channel))
+            if not any(isinstance(chunk, Placeholder) for chunk in chunks):
+                return located
+        return seed
 
     def _chunks_of(self, checkpoint: Checkpoint, channel: str) -> list[tuple[str, int]]:
         if channel not in checkpoint.descriptors or opaque(checkpoint.descriptors[channel].kind):

@@ -10,6 +10,8 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from statehouse._values.names import SUFFIX_BYTES, fit_name
 from statehouse.integrations.langgraph._format.layout import (
     MSGPACK_KINDS,
@@ -165,6 +167,24 @@ def is_delta_snapshot(kind: str, data: bytes) -> bool:
     """Return whether a serialized value is the snapshot of a `DeltaChannel`."""
     size = _EXTENSION_HEADER_SIZES.get(data[0], 0) if kind == "msgpack" and data else 0
     return 0 < size < len(data) and data[size - 1] == _DELTA_SNAPSHOT_TYPE
+
+
+def is_malformed(kind: str, data: bytes) -> bool:
+    """Return whether a value is not the msgpack or JSON that its kind names.
+
+    Other kinds, such as encrypted ones, cannot be checked. A custom serializer may also compress a
+    value and keep its kind, so this alone is no reason to give up a value's only copy.
+    """
+    try:
+        if is_delta_snapshot(kind, data):
+            data = msgspec.msgpack.decode(data).data
+        if kind in MSGPACK_KINDS:
+            msgspec.msgpack.decode(data, type=msgspec.Raw)
+        elif kind == "json":
+            msgspec.json.decode(data, type=msgspec.Raw)
+    except msgspec.DecodeError:
+        return True
+    return False
 
 
 def _header_size(kind: str, data: bytes) -> int:

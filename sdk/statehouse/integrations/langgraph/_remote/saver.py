@@ -328,7 +328,8 @@ class RawSaver(StatehouseSaver):
 
     async def erase_deleted(self, thread_id: str) -> None:
         """Erase the history of a deleted thread, and its copies."""
-        await deletion.erase_thread(self._client, GraphKeys(thread_id, "").thread)
+        thread = GraphKeys(thread_id, "").thread
+        deletion.check_copies_erased({thread: await deletion.erase_thread(self._client, thread)})
 
     async def _parent_values(self, config: Config, etag: str) -> RawValues:
         graph, digest = GraphKeys.of(config), etag.removesuffix(_STOPPED)

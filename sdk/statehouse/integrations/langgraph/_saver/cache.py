@@ -16,7 +16,7 @@ from statehouse.integrations.langgraph._format.chunks import (
     layout_of_chunks,
     leading_rows,
 )
-from statehouse.integrations.langgraph._format.layout import GraphKeys, delta_channels
+from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized, delta_channels
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import (
     ALL_VALUES,
@@ -25,6 +25,8 @@ from statehouse.integrations.langgraph._saver.cached_rows import (
     Rows,
 )
 from statehouse.integrations.langgraph._saver.reader import (
+    DECODING_ERRORS,
+    check_well_formed,
     checkpoint_of,
     join_channels,
     ordered_writes,
@@ -137,7 +139,13 @@ def decode_latest(
     known = cached.messages if cached else {}
     values, channels, messages = {}, {}, {}
     for name, layout, data in join_channels(graph, record, latest.channels, before=layouts):
-        value, messages[name] = message_lists.loads(codec, layout.kind, data, known.get(name, {}))
+        try:
+            value, messages[name] = message_lists.loads(
+                codec, layout.kind, data, known.get(name, {})
+            )
+        except DECODING_ERRORS:
+            check_well_formed(graph, record, name, Serialized(layout.kind, data))
+            raise
         values[name], channels[name] = value, (codec.plaintext_digest(value), layout)
     checkpoint = checkpoint_of(codec, graph, record, values, writes)
     referenced = keys_of(graph, channels)

@@ -5,7 +5,7 @@ its chunks. There are two exceptions:
 
 - A `DeltaChannel` is rebuilt from its *seed*, the snapshot in an ancestor. A branch from an older
   checkpoint may need a seed that a later snapshot has replaced. Its commit stores the replaced
-  chunks again.
+  chunks again; see `_format/seeds.py`.
 - A checkpoint becomes the latest when those after it are deleted, or stays it when a concurrent run
   commits an older id. A label then keeps its values.
 """
@@ -18,8 +18,15 @@ from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedErro
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver.cached_rows import by_key
-from statehouse.integrations.langgraph._saver.reader import ancestors, channel_rows, join_channels
+from statehouse.integrations.langgraph._saver.reader import (
+    ancestors,
+    channel_rows,
+    check_well_formed,
+    join_channels,
+    read_seed,
+)
 
 
 class _Unstored(NamedTuple):
@@ -34,9 +41,10 @@ class Seeds:
 
     Attributes:
         layouts: The layout of each channel's seed.
-        restored: The channels whose seed was replaced, and is read as of this commit from now on.
+        restored: The channels whose seed was replaced, and can also be read as of this commit.
         chunks: The chunks that must be stored again, by key.
-        current: The rows of the other chunks. They must not change before the commit.
+        current: The rows that must not change before the commit: the other chunks, and the records
+            that say how the restored seeds are cut.
     """
 
     layouts: dict[str, Layout] = field(default_factory=dict)
@@ -52,23 +60,32 @@ async def seeds_of(
     parent_id: str | None,
     channels: set[str],
 ) -> Seeds:
-    """Read the seeds of a new checkpoint's delta channels. Those that are lost are left out."""
+    """Read the seeds of a new checkpoint's delta channels. Unreadable ones are left out."""
     seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
     walk = await ancestors(client, None, graph, start, channels)
     for name, record in walk.seeds.items():
-        at = walk.restored_at.get(name, record.commit_ts)
         rows = present = await channel_rows(client, graph, record, name, None)
-        is_replaced = not all(row.exists and row.commit_ts <= at for row in present)
+        restored_at = walk.restored_at[name]
         with suppress(LostValueError):
-            if is_replaced:
-                rows = await channel_rows(client, graph, record, name, at, by_key(present))
+            if _has_changed(present, since=record.commit_ts):
+                seed = await read_seed(
+                    client, graph, record, name, restored_at, cached=by_key(present)
+                )
+                check_well_formed(graph, record, name, seed.value)
+                rows = list(seed.chunks.values())
             ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
             kept = _count_equal(rows, present)
             seeds.current += present[:kept]
             seeds.chunks |= {row.key: row.value for row in rows[kept:]}
-            if is_replaced:
+            last_stored_at = max(seed_commits(record.commit_ts, restored_at))
+            if rows[kept:] or _has_changed(present, since=last_stored_at):
                 seeds.restored.add(name)
+                seeds.current.append(record)
     return seeds
+
+
+def _has_changed(rows: list[Any], *, since: int) -> bool:
+    return not all(row.exists and row.commit_ts <= since for row in rows)
 
 
 def _count_equal(rows: list[Any], present: list[Any]) -> int:

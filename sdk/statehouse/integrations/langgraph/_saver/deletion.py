@@ -1,6 +1,6 @@
 """Deletes threads or individual checkpoints, and optionally erases them from history."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -85,13 +85,16 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
     await retag(client, RawCodec(), partial(begin, client, thread, reason=THREAD_DELETED), thread)
 
 
-async def erase_thread(client: AsyncStatehouse, thread: str) -> None:
-    """Erase the saver's keys in a deleted thread and its copies, and remove emptied copies."""
+async def erase_thread(client: AsyncStatehouse, thread: str) -> list[str]:
+    """Erase the saver's keys in a deleted thread and its copies, and remove emptied copies.
+
+    Returns the copies that still have values, for `check_copies_erased`.
+    """
     metadata: dict[str, Any] = {"actor": "langgraph", "reason": THREAD_DELETED}
     try:
         erased = await client.erase(thread, prefix=THREAD_KEYS, forks=True, timeout=0, **metadata)
     except NotFoundError:
-        return
+        return []
     with suppress(NotFoundError):
         await client.erase(
             thread, key=ATTRIBUTES_KEY, before=erased.commit_ts, forks=True, timeout=0, **metadata
@@ -99,10 +102,20 @@ async def erase_thread(client: AsyncStatehouse, thread: str) -> None:
     for copy in sorted(await copies_of(client, thread)):
         with suppress(StaleOwnerError):
             await remove_if_empty(client, copy, **metadata)
-    if skipped := [copy.agent for copy in erased.remaining if copy.relation == "fork"]:
+    return [copy.agent for copy in erased.remaining if copy.relation == "fork"]
+
+
+def check_copies_erased(remaining: Mapping[str, list[str]]) -> None:
+    """Raise if a copy still has values, given the result of `erase_thread` for each thread."""
+    problems = [
+        f"thread {thread!r} was erased, but its copies {copies} were not"
+        for thread, copies in remaining.items()
+        if copies
+    ]
+    if problems:
         raise StatehouseError(
-            f"thread {thread!r} was erased, but its copies {skipped} were not: an unrelated thread"
-            " had the same id, or you lack permission. Check them and delete them manually"
+            f"{'; '.join(problems)}: they were written during this call, an unrelated thread had"
+            " the same id, or you lack permission. Check them and delete them manually"
         )
 
 

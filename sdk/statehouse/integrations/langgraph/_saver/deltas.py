@@ -7,6 +7,7 @@ without a cache, reading whatever else it needs.
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -14,7 +15,6 @@ from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse.errors import LostValueError, PointOutOfRangeError, TrimmedError
-from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -28,11 +28,13 @@ from statehouse.integrations.langgraph._saver.cache import DeltaHistory, GraphCa
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
 from statehouse.integrations.langgraph._saver.reader import (
     ANCESTOR_BATCH_SIZE,
+    DECODING_ERRORS,
     Ancestors,
     ancestors,
-    channel_rows,
+    check_well_formed,
+    following_rewrites,
     lost_value_error,
-    serialized_channel,
+    read_seed,
     sorted_writes,
     unsplit_values,
 )
@@ -91,7 +93,13 @@ async def _load(
     seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
     writes = _writes_since_seeds(graph, walk, write_rows, names)
     serialized = [*(write.value for write in writes), *seeds.values()]
-    values, known = message_lists.loads_all(codec, serialized, cached.messages if cached else {})
+    known = cached.messages if cached else {}
+    try:
+        values, known = message_lists.loads_all(codec, serialized, known)
+    except DECODING_ERRORS:
+        for name, seed in seeds.items():
+            check_well_formed(graph, walk.seeds[name], name, seed)
+        raise
     history: dict[str, dict[str, Any]] = {name: {"writes": []} for name in names}
     for write, value in zip(writes, values, strict=False):
         history[write.channel]["writes"].append((write.task, write.channel, value))
@@ -193,14 +201,18 @@ async def _seeds(
     for name, record in walk.seeds.items():
         if WHOLE_CHECKPOINT in record.value["values"]:
             continue
-        at = walk.restored_at.get(name, record.commit_ts)
-        keys = chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
-        gets = [Get(graph.thread, key, at=at) for key in keys]
-        rows = [ahead.seed_chunks[get] for get in gets if get in ahead.seed_chunks]
-        if len(rows) < len(gets):
-            rows = await channel_rows(client, graph, record, name, at, current)
-        seeds[name] = serialized_channel(graph, record, rows, name)
-        chunks |= zip(gets, rows, strict=True)
+        read = partial(
+            read_seed,
+            client,
+            graph,
+            name=name,
+            restored_at=walk.restored_at[name],
+            cached=current,
+            prefetched=ahead.seed_chunks,
+        )
+        seed = await following_rewrites(client, graph, record, read)
+        seeds[name] = seed.value
+        chunks |= seed.chunks
     return seeds, chunks
 
 

@@ -4,6 +4,9 @@ Checkpoints share the chunks of their channels, and an erasure selects versions 
 individually. So, like a copying garbage collector, this rewrites everything that is still needed,
 byte for byte, and then erases all that is older. Every intermediate state reads correctly, the
 thread may run concurrently, and an interrupted call is safe to retry.
+
+The new commits become the thread's steps, and a fork from one inherits only what precedes it. So
+they keep the order of a run: the attributes, then each checkpoint followed by its pending writes.
 """
 
 from collections.abc import Callable
@@ -69,6 +72,7 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     """Erase every value of the saver that no live checkpoint of the thread needs."""
     start = (await client.get_state(thread, NEWEST)).served_at
     begin = partial(begin, client, thread, reason=AFTER_REWRITE)
+    retagged_at = await retag(client, codec, begin, thread, before_erasure=True)
     # A writer that finds the `NEWEST` key deleted no longer trusts the chunks that it knows.
     for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
         tx = begin()
@@ -76,12 +80,8 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
             tx.delete(thread, key)
         await tx.commit()
     await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
-    state: dict[GraphKeys, GraphState | None] = {}
-    for key in await client.list_keys(thread, prefix=CHECKPOINTS):
-        graph, _ = GraphKeys.of_checkpoint(thread, key)
-        state[graph] = await _rewrite_checkpoint(client, codec, begin, graph, key, state.get(graph))
+    await _rewrite_steps(client, codec, begin, thread, start)
     erase = partial(erase_values, client, thread, actor="langgraph", reason=AFTER_REWRITE)
-    retagged_at = await retag(client, codec, begin, thread, before_erasure=True)
     await erase(prefixes=[THREAD_KEYS], before=start)
     await erase(keys=[ATTRIBUTES_KEY], before=retagged_at)
 
@@ -89,13 +89,39 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
 async def _rewrite_rows(
     client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
 ) -> None:
-    """Rewrite the pending writes and the reachable transcript entries from before `start`."""
+    """Rewrite the reachable transcript entries from before `start`, and delete such chunks."""
     transcript_rows = await client.scan_prefix(thread, TRANSCRIPTS)
     unreachable = await _unreachable_entries(client, codec, thread, transcript_rows)
     rows = [row for row in transcript_rows if row.key not in unreachable]
-    rows += await client.scan_prefix(thread, WRITES)
     # Delete the chunks, so that a large checkpoint in flight cannot commit on top of old ones.
     rows += await client.scan_prefix(thread, CHANNELS)
+    await _replace_rows(begin, thread, rows, start)
+
+
+async def _rewrite_steps(
+    client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
+) -> None:
+    """Rewrite all checkpoints, and the pending writes from before `start`."""
+
+    async def rewrite_writes(prefix: str) -> None:
+        await _replace_rows(begin, thread, await client.scan_prefix(thread, prefix), start)
+
+    write_keys = await client.list_keys(thread, prefix=WRITES)
+    write_prefixes = {f"{key.rsplit('/', 2)[0]}/" for key in write_keys}
+    state: dict[GraphKeys, GraphState | None] = {}
+    for key in await client.list_keys(thread, prefix=CHECKPOINTS):
+        graph, checkpoint_id = GraphKeys.of_checkpoint(thread, key)
+        state[graph] = await _rewrite_checkpoint(client, codec, begin, graph, key, state.get(graph))
+        if (prefix := graph.writes(checkpoint_id)) in write_prefixes:
+            write_prefixes.remove(prefix)
+            await retry_conflicts(client, partial(rewrite_writes, prefix))
+    # LangGraph commits in the background, so a task's writes may precede their checkpoint.
+    for prefix in sorted(write_prefixes):
+        await retry_conflicts(client, partial(rewrite_writes, prefix))
+
+
+async def _replace_rows(begin: Begin, thread: str, rows: list[Any], start: int) -> None:
+    """Of the rows from before `start`, delete the chunks and write the others again."""
     old = sorted((row for row in rows if row.commit_ts < start), key=lambda row: row.commit_ts)
     for batch in batches(old, _size_bytes, operations=2):
         tx = begin()

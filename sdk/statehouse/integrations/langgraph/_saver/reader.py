@@ -1,9 +1,10 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
+import msgspec
 from langgraph.checkpoint.base import (
     Checkpoint,
     CheckpointMetadata,
@@ -22,6 +23,7 @@ from statehouse.integrations.langgraph._format.chunks import (
     Layout,
     chunk_count,
     chunk_keys,
+    is_malformed,
     join,
     serialized,
 )
@@ -38,6 +40,7 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     unpack_records,
 )
+from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
 from statehouse.integrations.langgraph._saver.cached_rows import (
     ALL_VALUES,
@@ -46,7 +49,9 @@ from statehouse.integrations.langgraph._saver.cached_rows import (
     Row,
     Rows,
 )
-from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
+
+Result = TypeVar("Result")
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
@@ -61,9 +66,21 @@ class Ancestors(NamedTuple):
     """For each channel, the nearest record that has a value of it."""
     is_broken: bool
     """Whether the walk ended at a checkpoint that was deleted or erased."""
-    restored_at: dict[str, int]
-    """For each channel whose seed a branch stored again, the last commit that did."""
+    restored_at: dict[str, list[int]]
+    """For each channel, the commits on the way that stored its seed again."""
 
+
+class Seed(NamedTuple):
+    """The snapshot that a delta channel is rebuilt from."""
+
+    value: Serialized
+    chunks: dict[Get, Any]
+    """The rows of its chunks, in order, by the query that read each."""
+
+
+DECODING_ERRORS: Final = (ValueError, msgspec.DecodeError)
+
+_RAW: Final = RawCodec()
 
 ANCESTOR_BATCH_SIZE: Final = 100
 
@@ -118,15 +135,77 @@ def _chunks_of(
         yield name, descriptor, [parts[key] for key in keys]
 
 
-async def load_channel(
-    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str, at: int = 0
-) -> Any:
-    """Load one channel of a checkpoint, by default as of its commit.
+def check_well_formed(graph: GraphKeys, record: Any, name: str, value: Serialized) -> None:
+    """Raise LostValueError if the chunks of a channel do not add up to a value."""
+    if is_malformed(*value):
+        raise LostValueError(
+            f"thread {graph.thread}: channel {name} of checkpoint {record.value['id']} does not"
+            " decode. Check that this saver has the serializer that wrote the thread, or continue"
+            " from another checkpoint"
+        )
 
-    Raises LostValueError if it was erased or trimmed.
+
+async def following_rewrites(
+    client: AsyncStatehouse, graph: GraphKeys, record: Any, read: Callable[[Any], Awaitable[Result]]
+) -> Result:
+    """Return `read(record)`, with the record's new version if its values have moved there.
+
+    Between the reads of a record and of its chunks, a `prune` may rewrite both and erase the old.
     """
-    rows = await channel_rows(client, graph, record, name, at or record.commit_ts)
-    return codec.loads(*serialized_channel(graph, record, rows, name))
+    while True:
+        try:
+            return await read(record)
+        except LostValueError:
+            present = await client.get_state(graph.thread, record.key)
+            if not present.exists or present.commit_ts == record.commit_ts:
+                raise
+            record = present
+
+
+async def load_channel(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
+) -> Any:
+    """Load one channel of a checkpoint. Raises LostValueError if it was erased or trimmed."""
+
+    async def read(record: Any) -> Serialized:
+        rows = await channel_rows(client, graph, record, name, record.commit_ts)
+        return serialized_channel(graph, record, rows, name)
+
+    return codec.loads(*await following_rewrites(client, graph, record, read))
+
+
+async def read_seed(
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    record: Any,
+    name: str,
+    restored_at: Iterable[int],
+    *,
+    cached: Rows = NO_ROWS,
+    prefetched: Mapping[Get, Any] | None = None,
+) -> Seed:
+    """Read a delta channel's snapshot, given its record and `Ancestors.restored_at`.
+
+    `cached` has rows that need no transfer, and `prefetched` the results of queries just made.
+
+    Raises:
+        LostValueError: It was erased or trimmed, and has no copy that decodes.
+    """
+    keys = chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
+    errors = []
+    for at in seed_commits(record.commit_ts, restored_at):
+        gets = [Get(graph.thread, key, at=at) for key in keys]
+        rows = [prefetched[get] for get in gets if get in prefetched] if prefetched else []
+        try:
+            if len(rows) < len(gets):
+                rows = await channel_rows(client, graph, record, name, at, cached)
+            value = serialized_channel(graph, record, rows, name)
+            if at != record.commit_ts:
+                check_well_formed(graph, record, name, value)
+            return Seed(value, dict(zip(gets, rows, strict=True)))
+        except LostValueError as error:
+            errors.append(error)
+    raise errors[-1]
 
 
 async def channel_rows(
@@ -199,11 +278,15 @@ async def load(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
 ) -> CheckpointTuple:
     """Load a checkpoint. Raises LostValueError if a value was erased or trimmed."""
-    try:
-        (channels,), (writes,) = await _read_with_writes(client, [(graph, record)])
-    except TrimmedError as error:
-        raise lost_value_error(graph, record, "a value") from error
-    return _decode(codec, graph, record, channels, writes)
+
+    async def read(record: Any) -> CheckpointTuple:
+        try:
+            (rows,), (writes,) = await _read_with_writes(client, [(graph, record)])
+        except TrimmedError as error:
+            raise lost_value_error(graph, record, "a value") from error
+        return _decode(codec, graph, record, read_channels(_RAW, graph, record, rows), writes)
+
+    return await following_rewrites(client, graph, record, read)
 
 
 async def load_first(
@@ -238,18 +321,24 @@ def _readable(
     codec: Codec, matches: list[Match], chunks: list[Any], write_rows: list[Any]
 ) -> Iterator[CheckpointTuple]:
     """Decode the checkpoints, skipping those with an erased or trimmed value."""
-    for item, channels, writes in zip(matches, chunks, write_rows, strict=True):
+    for item, rows, writes in zip(matches, chunks, write_rows, strict=True):
         try:
-            checkpoint = _decode(codec, *item, channels, writes)
+            channels = read_channels(_RAW, *item, rows)
         except LostValueError:
             continue
-        yield checkpoint
+        yield _decode(codec, *item, channels, writes)
 
 
 def _decode(
-    codec: Codec, graph: GraphKeys, record: Any, channels: Any, writes: Any
+    codec: Codec, graph: GraphKeys, record: Any, channels: dict[str, Serialized], writes: Any
 ) -> CheckpointTuple:
-    values = read_channels(codec, graph, record, channels)
+    values = {}
+    for name, value in channels.items():
+        try:
+            values[name] = codec.loads(*value)
+        except DECODING_ERRORS:
+            check_well_formed(graph, record, name, value)
+            raise
     return checkpoint_of(codec, graph, record, values, ordered_writes(codec, writes))
 
 
@@ -320,10 +409,11 @@ async def ancestors(
     """
     records: list[Any] = []
     seeds, remaining = dict[str, Any](), set(channels)
-    visited, restored_at = {record.value["id"]}, dict[str, int]()
+    visited = {record.value["id"]}
+    restored_at: dict[str, list[int]] = {name: [] for name in remaining}
     while remaining and record.value["parent"] and record.value["parent"] not in visited:
         for name in remaining.intersection(record.value.get(RESTORED_SEEDS, ())):
-            restored_at.setdefault(name, record.commit_ts)
+            restored_at[name].append(record.commit_ts)
         visited.add(record.value["parent"])
         key = graph.checkpoint(record.value["parent"])
         if key not in prefetched:

@@ -543,15 +543,24 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     # -- deleting and copying -------------------------------------------------------------------
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
-        thread = thread_agent(thread_id)
-        # Removing the agent would release this saver's own claim.
-        holds_claim = self._claim is not None and self._claim.agent_id == thread
-        delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
-        # Unlike an erasure, the deletion is rejected while another client holds a claim.
-        await delete(client, self._begin, thread)
-        self._cache.discard_contents(thread)
-        if self._erase_on_delete:
-            await deletion.erase_thread(client, thread)
+        await self._delete_threads(client, [thread_id])
+
+    async def _delete_threads(self, client: AsyncStatehouse, thread_ids: Sequence[str]) -> None:
+        remaining_copies: dict[str, list[str]] = {}
+        for thread in map(thread_agent, thread_ids):
+            # Removing the agent would release this saver's own claim.
+            holds_claim = self._claim is not None and self._claim.agent_id == thread
+            delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
+            # Unlike an erasure, the deletion is rejected while another client holds a claim.
+            await delete(client, self._begin, thread)
+            self._cache.discard_contents(thread)
+            if self._erase_on_delete:
+                # This thread may be a copy that an earlier one has left.
+                for copies in remaining_copies.values():
+                    if thread in copies:
+                        copies.remove(thread)
+                remaining_copies[thread] = await deletion.erase_thread(client, thread)
+        deletion.check_copies_erased(remaining_copies)
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
         erase = self._erase_on_delete
@@ -571,14 +580,13 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             raise TypeError("thread_ids must be a sequence of ids, not a str; nothing was deleted")
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
-        for thread_id in map(thread_agent, thread_ids):
-            if strategy == "delete":
-                await self._delete_thread(client, thread_id)
-            else:
-                erase = self._erase_on_delete
-                await deletion.prune(client, self._codec, self._begin, thread_id, erase)
-                if erase:
-                    self._cache.discard_contents(thread_id)
+        if strategy == "delete":
+            await self._delete_threads(client, thread_ids)
+            return
+        for thread in map(thread_agent, thread_ids):
+            await deletion.prune(client, self._codec, self._begin, thread, self._erase_on_delete)
+            if self._erase_on_delete:
+                self._cache.discard_contents(thread)
 
     # -- BaseCheckpointSaver interface ----------------------------------------------------------
 

@@ -10,7 +10,6 @@ from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed, unpack_records
 from statehouse.integrations.langgraph._runtime.compat import (
     TranscriptConflictError,
@@ -19,7 +18,7 @@ from statehouse.integrations.langgraph._runtime.compat import (
     _TranscriptRef,
     _TranscriptWrite,
 )
-from statehouse.integrations.langgraph._saver.reader import read_channels
+from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import Codec
 
 
@@ -223,13 +222,11 @@ async def _refs(
     """Load the transcript pointers in a checkpoint's channels."""
     if not record.exists:
         return {}
-    stored = [name for name in names if name in record.value["values"]]
-    keys = []
-    for name in stored:
-        keys += chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
-    # Served by the leader, as in `load_channel`.
-    rows = await client.read(*(Get(graph.thread, key, at=record.commit_ts) for key in keys))
-    channels = read_channels(codec, graph, record, rows, stored)
+    channels = {
+        name: await load_channel(client, codec, graph, record, name)
+        for name in names
+        if name in record.value["values"]
+    }
     return {name: value for name, value in channels.items() if isinstance(value, _TranscriptRef)}
 
 

@@ -31,7 +31,7 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     unpack_records,
 )
-from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
+from statehouse.integrations.langgraph._saver.reader import read_channels, read_chunks, read_seed
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.versions import widened
 from statehouse.integrations.langgraph._transfer.exporter.receipts import Receipt, last_commit
@@ -84,8 +84,8 @@ class SourceThread:
         self._client = client
         self._agent_id = agent_id
         self._cipher = cipher
-        self._seeds: dict[tuple[str, str], int] = {}
-        """For a checkpoint's key and delta channel, a commit at which its value is readable."""
+        self._seeds: dict[tuple[str, str], list[int]] = {}
+        """For a checkpoint's key and delta channel, the commits that stored its value again."""
         self._write_rows: dict[str, list[Any]] = defaultdict(list)
         for row in write_rows:
             self._write_rows[f"{row.key.rsplit('/', 2)[0]}/"].append(row)
@@ -213,11 +213,11 @@ class SourceThread:
     async def _delta_history(self, checkpoint: SavedCheckpoint) -> AsyncIterator[tuple[str, str]]:
         """Yield the key of each ancestor that a delta channel is rebuilt from, and the channel."""
         for channel in set(delta_channels(checkpoint.metadata)) - checkpoint.values.keys():
-            child, restored_at = self.records[checkpoint.ns, checkpoint.id], 0
+            child, restored_at = self.records[checkpoint.ns, checkpoint.id], list[int]()
             for record in self._ancestors(checkpoint):
                 yield record.key, channel
-                if not restored_at and channel in child.value.get(RESTORED_SEEDS, ()):
-                    restored_at = child.commit_ts
+                if channel in child.value.get(RESTORED_SEEDS, ()):
+                    restored_at.append(child.commit_ts)
                 child = record
                 if channel in record.value["values"]:
                     if (record.key, channel) not in self._seeds:
@@ -239,16 +239,16 @@ class SourceThread:
     async def _incomplete(self, ns: str, record: Any, channels: set[str]) -> SavedCheckpoint:
         stored = (channels | {WHOLE_CHECKPOINT}) & record.value["values"].keys()
         values = {
-            name: await self._channel(ns, record, name, self._seeds.get((record.key, name), 0))
+            name: await self._channel(ns, record, name, self._seeds.get((record.key, name), []))
             for name in sorted(stored)
         }
         checkpoint = self._converted(ns, record, values)
         checkpoint.metadata[INCOMPLETE] = True
         return checkpoint
 
-    async def _channel(self, ns: str, record: Any, name: str, at: int) -> Any:
-        value = await load_channel(self._client, _CODEC, self._graph(ns), record, name, at)
-        return await self._inlined(ns, value)
+    async def _channel(self, ns: str, record: Any, name: str, restored_at: list[int]) -> Any:
+        seed = await read_seed(self._client, self._graph(ns), record, name, restored_at)
+        return await self._inlined(ns, seed.value)
 
     def _converted(self, ns: str, record: Any, values: dict[str, Serialized]) -> SavedCheckpoint:
         stored = record.value
