@@ -25,6 +25,7 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
+    "follower_reads": "a turn with and without reads on followers; `saturation` runs it too",
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
     "long_run": "disk and CPU time of a run of 434 model calls, on create_agent and deepagents",
@@ -156,9 +157,12 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--render"]:
         pages.update(ROOT)
         return 0
+    names = list(requested_names)
+    if "saturation" in names and "follower_reads" not in names:
+        names.append("follower_reads")
     if arguments[len(requested_names) :] == ["--show"]:
-        return _show(requested_names)
-    names = requested_names or [name for name in SECTIONS if name not in OPTIONAL]
+        return _show(names)
+    names = names or [name for name in SECTIONS if name not in OPTIONAL]
     sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}
     for section in sections.values():
         if hasattr(section, "add_arguments"):

@@ -52,6 +52,7 @@ _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
     "environment": partial(tables.environment, labels=MACHINE),
     "sizing": sizing.figures,
     "node_memory": sizing.memory,
+    "follower_reads": sizing.follower_reads,
 }
 
 

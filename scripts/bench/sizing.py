@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from statistics import median
 from typing import Final
 
-from scripts.bench import tables
+from scripts.bench import excerpts, tables
 from scripts.bench.results import Report, Row
 
 _TURN_INTERVAL_S: Final = 20
@@ -46,6 +46,14 @@ def memory(reports: Mapping[str, Report]) -> str:
         for row in _rows(reports[section], pattern)
     ]
     return tables.summary(rows) if rows else "Not measured."
+
+
+def follower_reads(reports: Mapping[str, Report]) -> str:
+    """Return a table of what reads on followers save and cost."""
+    if (report := reports.get("follower_reads")) is None:
+        return "Not measured."
+    table = tables.summary(report.rows, subject="Reads on followers")
+    return f"{table}\n\n{excerpts.sources({'follower_reads': report})}"
 
 
 def _capacity(report: Report) -> str:

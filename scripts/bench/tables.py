@@ -23,12 +23,12 @@ def section(report: Report) -> str:
     return "\n\n".join(tables)
 
 
-def summary(rows: Sequence[Row]) -> str:
+def summary(rows: Sequence[Row], subject: str = STATEHOUSE) -> str:
     """Return one short table for rows that may have different columns. Losses are bold."""
     title, names = _split_shared_title([row.name for row in rows])
     lines = []
     for name, row in zip(names, rows, strict=True):
-        cells = {title: name, STATEHOUSE: _value(row)}
+        cells = {title: name, subject: _value(row)}
         # The columns of a count are its seeds, which `_value` has added up.
         if not row.totals:
             for column in list(row.samples)[1:]:

@@ -47,10 +47,13 @@ class Client:
         timeout_s: float,
         rng: random.Random,
         recorder: history.Recorder,
+        *,
+        follower_reads: bool,
     ) -> None:
         self._name = name
         self._endpoints_file = endpoints_file
         self._timeout_s = timeout_s
+        self._follower_reads = follower_reads
         self._rng = rng
         self._recorder = recorder
         self._count = 0
@@ -67,7 +70,11 @@ class Client:
 
     def _connect(self) -> Statehouse:
         """Connect with the current list of nodes, which excludes nodes added later."""
-        return Statehouse(self._endpoints_file.read_text(), timeout=self._timeout_s)
+        return Statehouse(
+            self._endpoints_file.read_text(),
+            timeout=self._timeout_s,
+            follower_reads=self._follower_reads,
+        )
 
     # -- commits
 

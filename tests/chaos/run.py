@@ -39,7 +39,7 @@ class Clients:
                     *prefix,
                     *(sys.executable, "-m", "tests.chaos.workload", endpoints_file, directory),
                     *(
-                        f"p{number}",
+                        str(number),
                         str(CLIENTS_PER_PROCESS),
                         str(seed),
                         str(rate / CLIENT_PROCESSES),

@@ -1,9 +1,9 @@
 """A client process of a chaos run: several clients that perform and record random operations.
 
-    python -m tests.chaos.workload ENDPOINTS_FILE DIR NAME CLIENTS SEED OPERATIONS_PER_SECOND
+    python -m tests.chaos.workload ENDPOINTS_FILE DIR PROCESS CLIENTS SEED OPERATIONS_PER_SECOND
 
-Runs until standard input closes. The history is written to DIR/history-NAME.jsonl, and errors that
-no fault should cause to DIR/errors-NAME.txt.
+Runs until standard input closes. The history is written to DIR/history-pPROCESS.jsonl, and errors
+that no fault should cause to DIR/errors-pPROCESS.txt. PROCESS is a number.
 """
 
 import random
@@ -62,9 +62,10 @@ def run_client(
 
 
 def main(
-    endpoints_file: Path, directory: Path, name: str, clients: int, seed: int, rate: float
+    endpoints_file: Path, directory: Path, process: int, clients: int, seed: int, rate: float
 ) -> None:
     """Run the clients until standard input closes."""
+    name = f"p{process}"
     recorder = Recorder(directory / f"history-{name}.jsonl")
     errors_file = directory / f"errors-{name}.txt"
     stopped = threading.Event()
@@ -73,8 +74,17 @@ def main(
         rng = random.Random(f"{seed} {name} {number}")
         timeout_s = CLIENT_TIMEOUTS_S[number % len(CLIENT_TIMEOUTS_S)]
         mix = READER if number == clients - 1 else WRITER
+        # Every other client, starting so that the READER of every other process is among them.
+        follower_reads = (process + number) % 2 == 1
         try:
-            client = Client(f"{name}.{number}", endpoints_file, timeout_s, rng, recorder)
+            client = Client(
+                f"{name}.{number}",
+                endpoints_file,
+                timeout_s,
+                rng,
+                recorder,
+                follower_reads=follower_reads,
+            )
             run_client(client, mix, rng, rate / clients, stopped)
             client.close()
         except Exception:
@@ -92,5 +102,5 @@ def main(
 
 
 if __name__ == "__main__":
-    endpoints_file, directory, name, clients, seed, rate = sys.argv[1:]
-    main(Path(endpoints_file), Path(directory), name, int(clients), int(seed), float(rate))
+    endpoints_file, directory, process, clients, seed, rate = sys.argv[1:]
+    main(Path(endpoints_file), Path(directory), int(process), int(clients), int(seed), float(rate))

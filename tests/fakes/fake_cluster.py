@@ -226,6 +226,10 @@ class FakeNode:
         hint = common.LeaderHint(name=leader.name, address=leader.address, term=self.owner.term)
         raise Rejection(common.REASON_NOT_LEADER, f"{self.name} is not the leader", leader=hint)
 
+    def _check_reader(self, request):
+        if not (self.owner.followers_serve_reads and request.allow_follower):
+            self._check_leader(request.consistency)
+
     def _point(self, request):
         at = self.owner.state.point(request)
         if request.consistency == common.CONSISTENCY_STALE:
@@ -239,7 +243,7 @@ class FakeNode:
         return self.owner.state.commit(request)
 
     def _Get(self, request):
-        self._check_leader(request.consistency)
+        self._check_reader(request)
         shared_state = self.owner.state
         at = self._point(request)
         record = shared_state.record(request.namespace, request.agent_id, request.key, at)
@@ -252,7 +256,7 @@ class FakeNode:
         return state.GetResponse(record=record, served_at=at)
 
     def _GetMany(self, request):
-        self._check_leader(request.consistency)
+        self._check_reader(request)
         shared_state = self.owner.state
         if len(request.keys) > self.owner.get_many_keys_max:
             limit = common.LimitExceeded(name="message_bytes_max", maximum=1, actual=2)
@@ -310,7 +314,7 @@ class FakeNode:
             yield state.ListKeysResponse(keys=keys, served_at=response.served_at)
 
     def _Scan(self, request, context):
-        self._check_leader(request.consistency)
+        self._check_reader(request)
         shared_state = self.owner.state
         at = self._point(request)
         records = shared_state.live(request.namespace, request.agent_id, request.prefix, at)
@@ -365,6 +369,7 @@ class FakeCluster:
         self.removed = []
         self.lost = []
         """Addresses of unreachable members."""
+        self.followers_serve_reads = False
         self.get_many_keys_max = 1024
         self.nodes = [FakeNode(self, f"n{number}") for number in range(1, count + 1)]
         self.leader = self.nodes[0]

@@ -78,13 +78,23 @@ def outcome(function, *arguments):
         return next(kind for kind in type(error).__mro__ if "statehouse" not in kind.__module__)
 
 
-def test_random_operations_match_both_stores(stores, report_conformance):
+def compare_random_operations(stores):
     rng = random.Random(7)
     for _ in range(STEPS):
         operations = [operation(rng) for _ in range(rng.randint(1, 4))]
         ours, sqlite, postgres = (list(map(plain, store.batch(operations))) for store in stores)
         assert ours == sqlite == postgres, operations
+
+
+def test_random_operations_match_both_stores(stores, report_conformance):
+    compare_random_operations(stores)
     report_conformance("langgraph", REPORT_TITLE, passed=STEPS)
+
+
+@pytest.mark.slow
+def test_random_operations_match_with_follower_reads(stores, url_with_follower_reads):
+    with StatehouseStore(url_with_follower_reads, namespace=f"test-{uuid4()}") as ours:
+        compare_random_operations([ours, *stores[1:]])
 
 
 def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_conformance):

@@ -2,6 +2,7 @@
 
 from importlib.metadata import version
 
+import pytest
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from statehouse.integrations.langgraph import StatehouseSaver
 
@@ -31,6 +32,16 @@ def test_our_saver_passes_all_in_embedded_mode(tmp_path, report_conformance):
         client.health()
         results, failures = results_of(make)
     report_conformance("langgraph", SUITE, "Statehouse, embedded", **results)
+    assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
+
+
+@pytest.mark.slow
+def test_our_saver_passes_all_with_follower_reads(url_with_follower_reads):
+    async def make():
+        async with StatehouseSaver(url_with_follower_reads, namespace="conformance") as saver:
+            yield saver
+
+    results, failures = results_of(make)
     assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
 
 

@@ -1,5 +1,6 @@
-"""Followers serve historical reads and watches, but nothing that the leader would reject."""
+"""Followers serve reads and watches, but nothing that the leader would reject."""
 
+import asyncio
 import contextlib
 import signal
 from datetime import UTC, datetime
@@ -7,12 +8,15 @@ from datetime import UTC, datetime
 import grpc
 import pytest
 from statehouse._session import endpoints
+from statehouse.errors import NotAuthenticatedError
+from statehouse.gateway.database import Database
 from statehouse_proto.services import STATE_SERVICE
 from statehouse_proto.v2 import common_pb2
 
-from statehouse import Statehouse
+from statehouse import AsyncStatehouse, ConflictError, Get, Statehouse
 from tests.helpers import members
 from tests.helpers.blocking_adapter import BlockingAdapter
+from tests.helpers.read_attempts import record_read_attempts
 from tests.helpers.relay import Relay
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
@@ -148,8 +152,137 @@ def test_paused_follower_fails_no_read(nodes, admin, agent_id, connect, kind):
         }[kind]
         client.put(agent_id + "-other", "k", 1)
         assert read() == commit_ts
-        nodes.follower.signal(signal.SIGSTOP)
-        try:
+        with paused(nodes.follower):
             assert [read() for _ in range(5)] == [commit_ts] * 5
-        finally:
-            nodes.follower.signal(signal.SIGCONT)
+
+
+# -- The setting `follower_reads`
+
+
+@pytest.fixture
+def attempts(monkeypatch):
+    return record_read_attempts(monkeypatch)
+
+
+@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
+def reader(request, nodes, admin, agent_id):
+    """A client with the setting and a user of its own, which is given only one follower."""
+    nodes.create_user(agent_id, roles=["admin"])
+    with nodes.client_of(
+        nodes.nodes[0], nodes.follower, user=agent_id, connect=request.param, follower_reads=True
+    ) as client:
+        client.put(agent_id, "k", "first")
+        yield client
+
+
+def test_every_method_sees_each_write_on_the_follower(nodes, admin, reader, agent_id, attempts):
+    reads = [
+        lambda: reader.get(agent_id, "k"),
+        lambda: reader.get_many(agent_id, ["k"])["k"].value,
+        lambda: reader.scan_prefix(agent_id, "k")[0].value,
+        lambda: reader.read(Get(agent_id, "k"))[0].value,
+    ]
+    for number, read in enumerate(reads * 4):
+        writer = admin if number < 8 else reader
+        writer.put(agent_id, "k", number)
+        assert read() == number
+    admin.put(agent_id, "new", 1)
+    assert reader.list_keys(agent_id) == ["k", "new"]
+    assert attempts.served.count(nodes.follower.client_address) >= 17
+
+
+def test_transaction_that_read_from_a_follower_conflicts(nodes, admin, reader, agent_id, attempts):
+    tx = reader.begin_transaction()
+    assert tx.get_state(agent_id, "k").value == "first"
+    admin.put(agent_id, "other", 1)
+    assert not tx.get_state(agent_id, "other").exists
+    assert attempts.served.count(nodes.follower.client_address) == 2
+    tx.write(agent_id, "k", "second")
+    with pytest.raises(ConflictError):
+        tx.commit()
+
+
+def test_erased_value_is_not_read_from_an_isolated_follower(
+    nodes, admin, reader, agent_id, attempts
+):
+    assert reader.get(agent_id, "k") == "first"
+    with nodes.relay.cut():
+        admin.erase(agent_id, key="k", timeout=0)
+        attempts.sent.clear()
+        assert [reader.get_state(agent_id, "k").value for _ in range(5)] == [None] * 5
+    assert attempts.sent.count(nodes.follower.client_address) == 1
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_removed_user_is_rejected(nodes, admin, reader, agent_id, attempts, is_cut_off):
+    assert reader.get(agent_id, "k") == "first"
+    with nodes.relay.cut() if is_cut_off else contextlib.nullcontext():
+        admin.auth.remove_user(agent_id)
+        with pytest.raises(NotAuthenticatedError):
+            reader.get(agent_id, "k")
+    assert attempts.sent.count(nodes.follower.client_address) == 2
+
+
+@contextlib.contextmanager
+def paused(node):
+    node.signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        node.signal(signal.SIGCONT)
+
+
+def test_paused_follower_delays_one_read(nodes, reader, agent_id, attempts):
+    assert reader.get(agent_id, "k") == "first"
+    attempts.sent.clear()
+    with paused(nodes.follower):
+        for _ in range(10):
+            assert reader.scan_prefix(agent_id, "k")[0].value == "first"
+            assert reader.get(agent_id, "k") == "first"
+    assert attempts.sent.count(nodes.follower.client_address) == 1
+
+
+def test_paused_follower_fails_no_long_scan(nodes, reader, agent_id):
+    for number in range(4):
+        reader.put(agent_id, f"long-{number}", "x" * 500_000)
+    assert len(reader.scan_prefix(agent_id, "long")) == 4
+    assert reader._session._long_read_hashes, "the scan needs no stream"
+    with paused(nodes.follower):
+        assert len(reader.scan_prefix(agent_id, "long")) == 4
+
+
+def test_paused_follower_fails_none_of_a_burst_of_reads(nodes, admin, agent_id):
+    async def read_all():
+        async with nodes.client_of(
+            nodes.nodes[0], nodes.follower, connect=AsyncStatehouse, timeout=4, follower_reads=True
+        ) as client:
+            await client.put(agent_id, "k", 1)
+            with paused(nodes.follower):
+                return await asyncio.gather(*(client.get(agent_id, "k") for _ in range(150)))
+
+    assert asyncio.run(read_all()) == [1] * 150
+
+
+def test_gateway_and_console_take_the_setting_from_the_environment(
+    nodes, admin, agent_id, attempts, monkeypatch
+):
+    monkeypatch.setenv("STATEHOUSE_FOLLOWER_READS", "1")
+    url = f"{nodes.nodes[0].client_address},{nodes.follower.client_address}"
+    database = Database(url, str(nodes.directory / "certs/admin.toml"), 30, {})
+
+    async def write_and_read(client):
+        async with client:
+            await client.put(agent_id, "k", 1)
+            return await client.get(agent_id, "k")
+
+    token = nodes.credentials()["token"]
+    for client in (database._connect(token), database.console_client("default")):
+        assert asyncio.run(write_and_read(client)) == 1
+        assert attempts.served[-1] == nodes.follower.client_address
+
+
+def test_setting_is_harmless_without_followers(tmp_path, statehouse_server, agent_id):
+    for url in (tmp_path, statehouse_server.url):
+        with Statehouse(url, follower_reads=True) as client:
+            client.put(agent_id, "k", 1)
+            assert client.get(agent_id, "k") == 1

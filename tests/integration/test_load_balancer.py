@@ -57,7 +57,9 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
 
     def work(number):
         rng = random.Random(number)
-        client = Client(f"c{number}", tmp_path / "endpoints", 8.0, rng, recorder)
+        client = Client(
+            f"c{number}", tmp_path / "endpoints", 8.0, rng, recorder, follower_reads=number == 1
+        )
         try:
             workload.run_client(client, workload.WRITER, rng, 20, stopped)
         except Exception as error:

@@ -78,6 +78,8 @@ WORKLOADS = {
     "erasers": 0.25,
     # Followers serve reads. Otherwise they redirect them to the leader.
     "follower-reads": 0.6,
+    # Every other user has the SDK's setting `follower_reads`.
+    "follower-reads-setting": 1.0,
     # Clients hold leases and pause beyond their expiry, and values expire.
     "holders": 0.25,
     # Clients repeat payments under idempotency keys.

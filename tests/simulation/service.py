@@ -93,6 +93,8 @@ class _ReadWaiter(_Waiter):
         self._request = request
 
     def response(self, node: SimulatedNode, outcome: Outcome) -> Any:
+        if self._request.allow_follower and not node.raft.is_leader():
+            node.cover("user read served by a follower")
         return _read(node, self._name, self._request)
 
 

@@ -59,6 +59,7 @@ _WORKLOAD_EFFECTS = (
     "touched value expired",
     "old release rejected",
     "read served by a follower",
+    "user read served by a follower",
     "read confirmed on a read link",
     "read link used while the Raft thread is busy",
     "read link missing at an older release",

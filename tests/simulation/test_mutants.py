@@ -3,13 +3,16 @@
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.simulation.known_seeds import known_seeds
 from tests.simulation.mutants import MUTANTS, mutation
+from tests.simulation.options import draw
 from tests.simulation.scenarios import SCENARIOS, run_scenario
+from tests.simulation.simulation import Simulation
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -50,3 +53,17 @@ def test_seed_catches_mutant(mutant):
     run = simulate("--mutant", mutant, "--seeds", "20")
     assert run.returncode == 1, run.stdout + run.stderr
     assert ", 1 violations" in run.stdout
+
+
+@pytest.mark.slow
+def test_sdk_users_alone_catch_a_follower_that_reads_before_applying():
+    def violation_of(seed):
+        options = draw(seed, ["batching", "follower-reads", "follower-reads-setting"])
+        # The clients that bypass the SDK only write.
+        options = replace(options, read_fraction=0.0, users=4, user_rate=8.0, faulty_s=10.0)
+        return Simulation(options).run().violation
+
+    with mutation("follower reads before applying"):
+        seed = next(filter(violation_of, range(30)), None)
+    assert seed is not None
+    assert violation_of(seed) == ""

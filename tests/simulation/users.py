@@ -42,7 +42,7 @@ class Users:
     def __init__(self, world: World) -> None:
         names = [f"n{number}" for number in range(1, world.options.nodes + 1)]
         self.all = [
-            User(world, f"u{number}", world.random.sample(names, len(names)))
+            User(world, number, world.random.sample(names, len(names)))
             for number in range(1, world.options.users + 1)
         ]
 
@@ -71,16 +71,23 @@ def virtual_sdk(world: World) -> Iterator[None]:
 class User:
     """One user, with a session of its own."""
 
-    def __init__(self, world: World, name: str, node_names: list[str]) -> None:
-        self.name = name
+    def __init__(self, world: World, number: int, node_names: list[str]) -> None:
+        self.name = name = f"u{number}"
         self._world = world
         endpoints = tuple(
             f"{node}:2" for node in node_names[: world.random.randint(1, len(node_names))]
         )
         timeout_s = world.random.choice((2.0, 5.0, 15.0))
-        self._session = session.Session(
-            ClientConfig(endpoints=endpoints, timeout_s=timeout_s), SimulatedWire()
+        # The seed decides which half, because some runs have only one user.
+        is_in_half = (world.options.seed + number) % 2 == 0
+        follower_reads = is_in_half and world.options.has("follower-reads-setting")
+        if follower_reads:
+            # It reads only from the followers that it was given.
+            endpoints = tuple(f"{node}:2" for node in node_names)
+        config = ClientConfig(
+            endpoints=endpoints, timeout_s=timeout_s, follower_reads=follower_reads
         )
+        self._session = session.Session(config, SimulatedWire())
         self._session._random = Random(f"{world.options.seed} {name}")
         if not world.options.has("follower-reads"):
             self._session._next_reader = lambda stale: ""

@@ -40,12 +40,21 @@ class Backend(NamedTuple):
     store: Any
 
 
+def connect(endpoint: dict[str, Any]) -> AsyncStatehouse:
+    """Create a client of a Statehouse endpoint."""
+    return AsyncStatehouse(
+        endpoint["address"],
+        credentials=endpoint["credentials"],
+        follower_reads=endpoint.get("follower_reads"),
+    )
+
+
 @asynccontextmanager
 async def backend(endpoint: dict[str, Any], pool_size: int = POOL_SIZE) -> AsyncIterator[Backend]:
     """Connect to Statehouse or PostgreSQL."""
     if endpoint["system"] == "statehouse":
         async with (
-            AsyncStatehouse(endpoint["address"], credentials=endpoint["credentials"]) as client,
+            connect(endpoint) as client,
             StatehouseSaver(client) as saver,
             StatehouseStore(client) as store,
         ):

@@ -20,14 +20,13 @@ from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.framing import FIELDS
 
 from scripts.bench.loads.generators import Window, closed_loop, open_loop
-from scripts.bench.loads.langgraph import MESSAGES_PER_TURN, MODEL_S, backend
+from scripts.bench.loads.langgraph import MESSAGES_PER_TURN, MODEL_S, backend, connect
 from scripts.bench.loads.support_agent import (
     KEPT_MESSAGES,
     TURNS_PER_SUMMARY,
     SupportAgents,
     customer,
 )
-from statehouse import AsyncStatehouse
 
 CONNECTIONS: Final = 4
 """As of so many application processes."""
@@ -38,6 +37,8 @@ _AFTER_ALL_COMMITS: Final = 2**64 - 1
 """A query with this `values_after` asks for no values."""
 _FILLING_TURNS: Final = KEPT_MESSAGES // MESSAGES_PER_TURN + 1
 """After these, a thread has as many messages as after a summary."""
+PREPARED_TURNS_MAX: Final = _FILLING_TURNS + TURNS_PER_SUMMARY
+"""How much of the recording `prepare` may use up."""
 
 
 @dataclass(eq=False)
@@ -198,6 +199,16 @@ class RecordedTurns:
         await asyncio.gather(*map(_fill, new))
         self._conversations = kept + new
 
+    async def take_turns(self, turns: int, follower_reads: bool) -> None:
+        """Run this many turns of every conversation, without a pause."""
+
+        async def run(conversation: _Conversation) -> None:
+            conversation._session._follower_reads = follower_reads
+            for _ in range(turns):
+                await conversation.turn()
+
+        await asyncio.gather(*map(run, self._conversations))
+
     async def saturate(self, window: Window) -> list[float]:
         """Run all conversations without a pause."""
         return await closed_loop((each.turn for each in self._conversations), window)
@@ -228,10 +239,5 @@ async def recorded_turns(
 ) -> AsyncIterator[RecordedTurns]:
     turns = await _record(endpoint, recorded)
     async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(
-                AsyncStatehouse(endpoint["address"], credentials=endpoint["credentials"])
-            )
-            for _ in range(CONNECTIONS)
-        ]
+        clients = [await stack.enter_async_context(connect(endpoint)) for _ in range(CONNECTIONS)]
         yield RecordedTurns(turns, [client._session for client in clients], conversations)

@@ -162,6 +162,7 @@ class AsyncStatehouse:
         token: str | None = None,
         tracing: config.Tracing | None = None,
         search_cache_bytes: int = config.DEFAULT_SEARCH_CACHE_BYTES,
+        follower_reads: bool | None = None,
     ) -> None:
         """Configure the client, without connecting.
 
@@ -183,12 +184,23 @@ class AsyncStatehouse:
                 span in each commit. Defaults to STATEHOUSE_TRACING, then to False.
             search_cache_bytes: The memory that the indexes of `search` may keep between calls.
                 Defaults to 512 MiB; 0 keeps none.
+            follower_reads: Send gets, scans and listings of keys to the followers among the nodes
+                in `url`, to relieve a busy leader. They return the same results, but take longer.
+                Defaults to STATEHOUSE_FOLLOWER_READS, then to False.
 
         Raises:
             InvalidRequestError: A setting is invalid.
         """
         self._config = config.resolve(
-            url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes, token
+            url,
+            namespace,
+            timeout,
+            os.environ,
+            credentials,
+            tracing,
+            search_cache_bytes,
+            token,
+            follower_reads=follower_reads,
         )
         self._session = open_session(AsyncSession, self._config)
         self._scope = Scope(self._config.namespace)

@@ -61,6 +61,7 @@ class Endpoints:
         self._reader = ""
         """The node for calls that any node may serve, unless `next_reader` chooses one."""
         self._read_count: int | None = None
+        self._follower_read_count: int | None = None
         self._turn = 0
         self.contacted = False
         """Whether any node was ever reached."""
@@ -110,16 +111,39 @@ class Endpoints:
             self._read_count = int(random() * count) * READS_PER_NODE
         turn = self._read_count // READS_PER_NODE
         self._read_count += 1
-        addresses = [
+        addresses = self._usable_readers(now_s)
+        return addresses[turn % len(addresses)] if addresses else ""
+
+    def next_follower(self, now_s: float, random: Callable[[], float]) -> str:
+        """Like `next_reader`, but leave out the leader, which must therefore be known.
+
+        A single configured address is never chosen, because it may be that of a load balancer.
+        """
+        follower_count = len(self.configured) - 1
+        if not (follower_count and self.confirmed_leader):
+            return ""
+        if self._follower_read_count is None:
+            self._follower_read_count = int(random() * follower_count) * READS_PER_NODE
+        self._follower_read_count += 1
+        turn, reads_in_turn = divmod(self._follower_read_count, READS_PER_NODE)
+        if reads_in_turn == 0:
+            # Otherwise a client that only reads would never notice that a follower now leads.
+            return ""
+        followers = [
+            address for address in self._usable_readers(now_s) if address != self.confirmed_leader
+        ]
+        return followers[turn % len(followers)] if followers else ""
+
+    def _usable_readers(self, now_s: float) -> list[str]:
+        return [
             address
             for address in self.configured
             if max(self._nodes[address].skip_reads_until_s, self._nodes[address].avoid_until_s)
             <= now_s
         ]
-        return addresses[turn % len(addresses)] if addresses else ""
 
     def skip_reader(self, address: str, now_s: float) -> None:
-        """Take a node out of the rotation of `next_reader` for a while."""
+        """Take a node out of the rotations of `next_reader` and `next_follower` for a while."""
         node = self._nodes[address]
         node.skip_reads_until_s = now_s + SKIP_READS_S * 2 ** min(node.failures, 5)
 

@@ -24,6 +24,7 @@ from statehouse_proto.services import (
 )
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
+from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._session import downloads
 from statehouse._session.concurrency import ConcurrencyLimit
@@ -57,6 +58,7 @@ from statehouse.errors import (
     HistoryReplacedError,
     MixedClustersError,
     OverloadedError,
+    ServerError,
     StatehouseError,
 )
 
@@ -75,6 +77,12 @@ _SPECS: Final = {
 
 _SHORT_METHODS: Final = frozenset({"Commit", "Get"})
 """Their latency reflects the cluster's load, rather than the size of the result."""
+
+_FOLLOWER_METHODS: Final = frozenset({"Get", "GetMany", "ListKeys", "Scan", "ReadMany"})
+"""The reads that the setting `follower_reads` takes off the leader."""
+
+_ALLOW_FOLLOWER_FIELD: Final = state.GetRequest(allow_follower=True).SerializeToString()
+"""Appended to a GetRequest, the only read that arrives here already encoded."""
 
 _INDEXING_METHODS: Final = frozenset({"ListAttributeHistory", "FindMemories"})
 """A node may first have to index the namespace. They time out only if it stops sending keepalives,
@@ -147,6 +155,7 @@ class Session:
         self.timeout_s = config.timeout_s
         self.search_cache = Cache(config.search_cache_bytes)
         self._endpoints = Endpoints(config.endpoints)
+        self._follower_reads = config.follower_reads
         self._lock = threading.Lock()
         self._limits = _new_limits()
         """By method, so that slow scans do not hold up commits."""
@@ -292,6 +301,10 @@ class Session:
             request = self._with_minimum_ts(request)
         size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
         is_balanced = _is_load_balanced(request)
+        if self._follower_reads and name in _FOLLOWER_METHODS and not is_balanced:
+            response = await self._try_follower(name, request, retry, attempt)
+            if response is not None:
+                return response
         while True:
             reader = self._next_reader(stale=stale) if is_balanced else ""
             address = reader or ("" if stale else self._endpoints.confirmed_leader)
@@ -323,6 +336,47 @@ class Session:
             if now_s >= self._members_expire_s:
                 await self.refresh_members(address)
             return response
+
+    async def _try_follower(
+        self, name: str, request: Any, retry: RetryState, attempt: Attempt
+    ) -> Any:
+        """Make one attempt of a read at a follower. Returns None if the leader must serve it.
+
+        A failure says nothing about the leader, so it changes neither the call's retries nor the
+        client's timeouts and concurrency limits.
+        """
+        now_s = time.monotonic()
+        with self._lock:
+            address = self._endpoints.next_follower(now_s, self._random.random)
+        if not address:
+            return None
+        # The calls that wait for this one's slot may give up after half of their time.
+        timeout_s = min(ATTEMPT_TIMEOUT_S, retry.time_left_s(now_s) / 4)
+        try:
+            response = await attempt(
+                address, _SPECS[name], _for_follower(request), timeout_s, now_s + timeout_s
+            )
+        except FailedAttempt as failure:
+            is_fault_of_node = failure.retry or isinstance(failure.error, ServerError)
+            if not is_fault_of_node:
+                raise failure.error from None
+            self._skip_follower(address, failure)
+            return None
+        self._note_latency(name, now_s)
+        self.note_success(address, as_leader=False)
+        if now_s >= self._members_expire_s:
+            await self.refresh_members(address)
+        return response
+
+    def _skip_follower(self, address: str, failure: FailedAttempt) -> None:
+        """Stop reading from a follower for a while."""
+        _log.info("reading from the leader instead of %s: %s", address, failure.error)
+        if failure.broken or failure.timed_out:
+            self.note_failure(address, failure, is_reader=True)
+            return
+        # Its redirect is ignored, because a follower that is cut off may name a former leader.
+        with self._lock:
+            self._endpoints.skip_reader(address, time.monotonic())
 
     async def collect(self, request: Any) -> list[Any]:
         """Return all messages of a finite stream from one attempt, so they share one commit_ts.
@@ -362,7 +416,8 @@ class Session:
                 async with aclosing(stream):
                     return [counted(message) async for message in stream]
             except FailedAttempt as failure:
-                has_timed_out |= failure.timed_out and failure.broken
+                if not _is_load_balanced(request):
+                    has_timed_out |= failure.timed_out and failure.broken
                 raise
 
         messages: list[Any] = await self.unary(
@@ -640,7 +695,7 @@ class Session:
     ) -> None:
         """Record a broken connection, a timeout, or a rejection that may name the leader.
 
-        `is_reader` means that the node was chosen by `_next_reader`.
+        `is_reader` means that the node was chosen to share the load of reads.
         """
         is_overloaded = isinstance(failure.error, OverloadedError)
         is_redirect = failure.leader_address and address == routes.address_of(address)
@@ -890,6 +945,15 @@ def _for_leader(request: Any) -> Any:
         return request
     request = copy.copy(request)
     request.allow_follower = False
+    return request
+
+
+def _for_follower(request: Any) -> Any:
+    """Return the request in a form that a follower serves, once it has caught up."""
+    if isinstance(request, bytes):
+        return request + _ALLOW_FOLLOWER_FIELD
+    request = copy.copy(request)
+    request.allow_follower = True
     return request
 
 

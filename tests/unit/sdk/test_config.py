@@ -207,3 +207,13 @@ def test_credentials_in_place_of_their_path_are_not_quoted():
     with pytest.raises(InvalidRequestError, match="path of a file") as raised:
         resolve(None, None, None, environment)
     assert "hunter2" not in str(raised.value)
+
+
+def test_follower_reads():
+    environment = {"STATEHOUSE_FOLLOWER_READS": "1"}
+    assert resolve(None, None, None, environment).follower_reads
+    assert not resolve(None, None, None, environment, follower_reads=False).follower_reads
+    with pytest.raises(InvalidRequestError, match="STATEHOUSE_FOLLOWER_READS is 'yes'; use 1 or 0"):
+        resolve(None, None, None, {"STATEHOUSE_FOLLOWER_READS": "yes"})
+    with pytest.raises(InvalidRequestError, match="follower_reads is '0'; use True or False"):
+        resolve(None, None, None, {}, follower_reads="0")

@@ -236,6 +236,15 @@ class TestReaders:
         assert turns == dict.fromkeys("abc", 2 * READS_PER_NODE)
         assert next(iter(turns)) == "b"
 
+    def test_follower_is_chosen_once_the_leader_is_known_and_again_after_its_back_off(self):
+        endpoints = Endpoints(["a", "b"])
+        assert endpoints.next_follower(0.0, lambda: 0.5) == ""
+        endpoints.succeeded("a", as_leader=True)
+        assert endpoints.next_follower(0.0, lambda: 0.5) == "b"
+        endpoints.skip_reader("b", 0.0)
+        assert endpoints.next_follower(SKIP_READS_S - 1, lambda: 0.5) == ""
+        assert endpoints.next_follower(SKIP_READS_S, lambda: 0.5) == "b"
+
     def test_node_that_failed_is_skipped_for_a_while(self):
         endpoints = Endpoints(["a", "b"])
         endpoints.skip_reader("a", 0.0)
