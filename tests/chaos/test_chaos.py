@@ -63,13 +63,14 @@ def test_both_checkers_catch_a_leader_that_skips_read_index(tmp_path):
 @pytest.mark.slow
 @pytest.mark.serial
 @pytest.mark.timeout(960)
-def test_checker_catches_a_follower_that_reads_before_applying(tmp_path):
+def test_both_checkers_catch_a_follower_that_reads_without_waiting(tmp_path):
     result = chaos(
         *("--minutes", 0.3, "--seed", 1, "--only", "leadership transfer", "--rate", 500),
-        *("--mutant", "follower reads before applying", "--directory", tmp_path),
+        *("--mutant", "follower reads without waiting", "--directory", tmp_path),
     )
     assert result.returncode == 1, result.stdout
     assert "VIOLATION: real_time: " in result.stdout
+    assert "VIOLATION: linearizability: " in result.stdout
 
 
 @pytest.mark.slow

@@ -223,6 +223,13 @@ _ALL = (
         "",
     ),
     _mutant(
+        "follower reads without waiting",
+        FollowerReads,
+        "take_ready",
+        "batch.index is not None and batch.index <= applied_index",
+        "True",
+    ),
+    _mutant(
         "concurrent membership changes",
         RaftNode,
         "_may_change_configuration",
