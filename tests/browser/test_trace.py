@@ -184,7 +184,8 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     expect(page.get_by_role("button", name="Trace")).to_have_text([f"Trace “{REWORDED_TEXT}”"])
     click(page.get_by_role("button", name="Trace"))
 
-    expect(page.locator(".source header")).to_have_text("Unknown, perhaps reworded")
+    expect(page.locator(".unfound")).to_contain_text("Not found yet")
+    expect(page.locator(".source, .likely")).to_have_count(0)
     assert decide(page) <= DECISIONS_MAX
     told = set(truth.told.values())
     page.reload()

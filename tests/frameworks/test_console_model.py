@@ -49,7 +49,7 @@ def test_the_model_is_asked_only_on_request_and_its_verdicts_are_guesses(
                 submit(browser, decide, model="ask")
                 browser.wait_for_text("Asking the model", path)
                 submit(browser, decide, model="stop")
-                assert "Unknown, perhaps reworded" in finished()
+                assert "Not found yet" in finished()
             finally:
                 may_reply.set()
             submit(browser, decide, model="ask")

@@ -290,15 +290,15 @@ def test_each_answer_follows_its_question(statehouse, tmp_path, is_imported):
         for request in ({"messages": ["hello"]}, Command(resume="Ada"), Command(resume="Oslo")):
             graph.invoke(request, config("t"))
     expected = [
-        'interrupted: "name?"',
+        'waiting: "name?"',
         'answered: "Ada"',
-        'interrupted: "city?"',
+        'waiting: "city?"',
         'answered: "Oslo"',
     ]
     if is_imported:
         run(tmp_path / "old.db")
         # SqliteSaver keeps the last question and the first answer.
-        expected = ['interrupted: "city?"', 'imported answers = ["Ada"]']
+        expected = ['waiting: "city?"', 'imported answers = ["Ada"]']
     assert lines(statehouse)[1:] == [f"node> {line}" for line in expected]
 
 

@@ -174,11 +174,13 @@ def test_a_long_tool_call_is_marked_as_running(browser, client):
     with ThreadPoolExecutor() as pool:
         result = pool.submit(agent.invoke, {"messages": ["go"]}, bot.config_of("slow", "ada"))
         try:
-            eventually(lambda: "tools Running since" in text_of(browser.get("/agent?id=slow").text))
+            eventually(lambda: "tools No result" in text_of(browser.get("/agent?id=slow").text))
+            shown = text_of(get(browser, "/agent?id=slow"))
+            assert ("Unfinished" in shown, "Running" in shown) == (True, False)
         finally:
             released.set()
         result.result()
-    assert "Running" not in get(browser, "/agent?id=slow")
+    assert "Unfinished" not in get(browser, "/agent?id=slow")
 
 
 def test_an_unknown_url_gets_a_page_of_the_console(browser):

@@ -155,7 +155,7 @@ def trace(
     if result.copies and not has_readers and not result.timeline:
         notes.append(UNRECORDED_NOTICE)
     if result.threads and not any(thread.users for thread in result.threads):
-        notes.append(no_user_notice(len(result.threads), len(result.threads)))
+        notes.append(no_user_notice(len(result.threads), is_brief=True))
     output.note("\n".join(notes))
 
 

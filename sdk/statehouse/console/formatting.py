@@ -24,6 +24,8 @@ from statehouse.models.events import (
 )
 
 LINE_WIDTH: Final = 160
+_RESULT_LINES_MAX: Final = 3
+_RESULT_LENGTH_MAX: Final = 240
 TEXT_LENGTH_MAX: Final = 20_000
 """Maximum characters of a value on a page; the rest is available as a download."""
 LARGE_VALUE_BYTES: Final = 2000
@@ -264,3 +266,12 @@ def headline(event: ReplayEvent) -> str:
 def number_in(text: str) -> int | None:
     """Parse a non-negative integer that fits in 64 bits, or return None."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else None
+
+
+def folded_result(result: str) -> str:
+    """Return the start of a tool's result, or "" if all of it fits in about three lines."""
+    if len(result) <= _RESULT_LENGTH_MAX and len(result.splitlines()) <= _RESULT_LINES_MAX:
+        return ""
+    lines = result.lstrip()[:_RESULT_LENGTH_MAX].splitlines()
+    # The tool's name takes one line.
+    return "\n".join([item for item in lines if item.strip()][: _RESULT_LINES_MAX - 1])

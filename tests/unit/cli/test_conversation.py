@@ -18,7 +18,7 @@ THREAD = "refund-list"
 LINES = [
     "[input]  user: parcel is lost",
     '[model]  assistant: calls refund({"amount": 80})',
-    '[tools]  interrupted: {"approve": {"amount": 80}}',
+    '[tools]  waiting: {"approve": {"amount": 80}}',
     "[tools]  answered: true",
     "[tools]  failed: RuntimeError('bank is closed')",
     "[tools]  tool refund: paid",

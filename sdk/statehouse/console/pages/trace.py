@@ -17,6 +17,7 @@ from statehouse import InvalidRequestError, PermissionDeniedError, provenance
 from statehouse.console import diagram, formatting
 from statehouse.console.forms import read_fields
 from statehouse.console.investigations import Investigation
+from statehouse.provenance._walk.ranking import shares_subject
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.redaction import for_display
@@ -74,6 +75,7 @@ async def show(context: RequestContext) -> Response:
         columns=diagram.columns_of(trace) if trace else [],
         correction=_correction(investigation),
         full=investigation.with_all_customers,
+        holds_guesses=trace is not None and _has_likely_question(trace),
         is_following=investigation.is_following,
         is_reworded=trace is not None and _is_reworded(trace),
         last_decision=_last_decision(investigation),
@@ -291,6 +293,20 @@ def _misread_memories(trace: Trace) -> list[provenance.MemoryVersion]:
             for version in origin.reads:
                 versions[version.namespace, version.name, version.commit_ts] = version
     return list(versions.values())
+
+
+def _has_likely_question(trace: Trace) -> bool:
+    """Return whether an answer will probably lead towards the origin, so that guesses can wait.
+
+    If the fact is from the prompt, every memory that the bot read "may be the source" too. But
+    those are about other things, such as the customer's address.
+    """
+    if trace.counts.guessed:
+        return False  # The user has asked a model for its guess.
+    return any(
+        question.may_be_source and shares_subject(question.text, trace.claim)
+        for question in trace.questions
+    )
 
 
 def _is_reworded(trace: Trace) -> bool:

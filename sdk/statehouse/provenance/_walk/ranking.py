@@ -279,3 +279,8 @@ def _weigh_stems(stems: dict[str, Stems], chances: dict[str, float]) -> dict[str
             sums[stem] += chance
     # One more sentence is assumed, so that a single one does not make all its words telling.
     return {stem: sums[stem] / (count + 1) for stem, count in counts.items()}
+
+
+def shares_subject(text: str, claim: str) -> bool:
+    """Return whether a text has one of the claim's longer words, such as "return"."""
+    return any(len(stem) >= _SUBJECT_CHARS_MIN for stem in _stems_of(text) & _stems_of(claim))
