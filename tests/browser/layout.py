@@ -2,6 +2,8 @@
 
 import os
 
+from playwright.sync_api import expect
+
 SCREENSHOTS = os.environ.get("SCREENSHOTS")
 """A directory in which to save each checked page, for review."""
 DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
@@ -43,6 +45,10 @@ def check_page(page, name):
     for width, size in (("narrow", PHONE), ("wide", DESKTOP)):
         page.set_viewport_size(size)
         assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+        for logo in page.locator(".top .brand").all():
+            expect(logo).to_have_accessible_name("Statehouse")
+        for link in page.locator("p a.more").all()[:1]:
+            expect(link).to_have_css("text-decoration-line", "underline")
         for scheme in ("dark", "light"):
             page.emulate_media(color_scheme=scheme)
             assert page.evaluate(FIND_LOW_CONTRAST_JS) == [], (name, width, scheme)

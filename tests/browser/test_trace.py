@@ -184,8 +184,9 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     expect(page.get_by_role("button", name="Trace")).to_have_text([f"Trace “{REWORDED_TEXT}”"])
     click(page.get_by_role("button", name="Trace"))
 
-    expect(page.locator(".unfound")).to_contain_text("Not found yet")
-    expect(page.locator(".source, .likely")).to_have_count(0)
+    expect(page.locator(".unfound, .source, .likely")).to_have_text(
+        ["Not found yet. Answer the questions."]
+    )
     assert decide(page) <= DECISIONS_MAX
     told = set(truth.told.values())
     page.reload()

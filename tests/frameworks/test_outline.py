@@ -4,6 +4,8 @@ import asyncio
 import html
 import json
 import re
+import threading
+import time
 from contextlib import suppress
 from uuid import uuid4
 
@@ -360,3 +362,92 @@ def test_subagents_that_were_not_stored_make_a_lower_bound(statehouse, saver):
     totals = check_outline(statehouse, "t").totals
     assert 0 < totals.tokens < sum(used)
     assert totals.lacks_calls
+
+
+def test_a_task_is_one_row_with_its_last_status_and_its_sums(statehouse, saver, page):
+    def act(state):
+        return {"messages": [response(interrupt("Go on?"))]}
+
+    builder = StateGraph(MessagesState).add_sequence([(f"act{n}", act) for n in range(3)])
+    graph = builder.add_edge(START, "act0").compile(saver)
+    graph.invoke({"messages": ["Dropped."]}, THREAD)
+    graph.invoke({"messages": ["Work."]}, THREAD)
+    graph.invoke(Command(resume="Yes"), THREAD)
+    assert re.search(r"Waiting Work\. t .* 1,000 .* Unfinished Dropped", text_of(page("/runs?")))
+    graph.update_state(THREAD, {"messages": ["A note"]})
+    for _ in range(2):
+        graph.invoke(Command(resume="Yes"), THREAD)
+    runs = page("/runs?")
+    assert runs.count('class="summary"') == 2
+    assert re.search(r"Completed Work\. t \d+ \d+ \w+ 3,000", text_of(runs))
+    assert "Waiting" not in page("/agent?id=t")
+    (task,) = outline_of(statehouse, limit=1).tasks
+    assert task.totals == outline_of(statehouse).tasks[-1].totals
+
+
+class DyingSaver(StatehouseSaver):
+    """Stores no error, just as a killed process does not."""
+
+    def put_writes(self, config, writes, *args, **kwargs):
+        if all(channel != "__error__" for channel, _ in writes):
+            super().put_writes(config, writes, *args, **kwargs)
+
+
+@pytest.mark.parametrize("place", ["subagent", "before", "after", "approval"])
+@pytest.mark.parametrize("stopped", [{1}, {0, 1}])
+def test_a_pause_is_no_part_of_a_duration(statehouse, place, stopped):
+    reached, is_first_attempt = threading.Barrier(2), True
+
+    def stop(where, number):
+        if number in stopped and (place, where) == ("approval", "subagent"):
+            interrupt("Go on?")
+        elif where == place and is_first_attempt:
+            reached.wait(60)
+            if number in stopped:
+                raise ConnectionError
+
+    def work(number):
+        nodes = [("first", call), ("stop", lambda _: stop("subagent", number)), ("last", call)]
+        stop("before", number)
+        subagent = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "first")
+        subagent.compile().invoke({"messages": ["Help."]})
+        stop("after", number)
+
+    def call(_):
+        time.sleep(0.02)
+        return {"messages": [response()]}
+
+    builder = StateGraph(MessagesState).add_node(work)
+    builder.add_conditional_edges(START, lambda _: [Send("work", 0), Send("work", 1)])
+    graph, began = builder.compile(DyingSaver(statehouse)), time.monotonic()
+    with suppress(ConnectionError):
+        graph.invoke({"messages": ["Work."]}, THREAD, durability="sync")
+    worked_s, is_first_attempt = time.monotonic() - began, False
+    answers = {item.id: "Yes" for item in graph.get_state(THREAD).interrupts}
+    time.sleep(2 * worked_s)
+    began = time.monotonic()
+    graph.invoke(Command(resume=answers) if answers else None, THREAD, durability="sync")
+    worked_s += time.monotonic() - began
+
+    outline = check_outline(statehouse, "t")
+    (task,) = outline.tasks
+    assert (task.last.run.status, task.totals.tokens) == ("completed", 4000)
+    assert 0.04 <= task.totals.duration.total_seconds() <= worked_s
+    for band in Picture(outline).bands():
+        assert re.fullmatch(r"\d+ m?s, [12],000 tokens", band.used)
+
+
+def test_a_subagents_error_is_shown_once_and_nothing_about_an_answer(saver, page, capsys):
+    def crash(_):
+        raise RuntimeError("overloaded")
+
+    subagent = StateGraph(MessagesState).add_node(crash).add_edge(START, "crash").compile()
+    nodes = [("plan", lambda _: {"messages": [response()]}), ("work", subagent)]
+    graph = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "plan").compile(saver)
+    with pytest.raises(RuntimeError):
+        graph.invoke({"messages": ["Work."]}, THREAD)
+    shown = text_of(page("/agent?id=t"))
+    assert shown.count("overloaded") == 1
+    assert not re.search("in the answer|Memory read", shown)
+    assert statehousectl(["replay", "t"]) == 0
+    assert capsys.readouterr().out.count("overloaded") == 1

@@ -1,6 +1,7 @@
 """Next to Langfuse or OpenInference, a run is one trace, and its commits link to no other."""
 
 import asyncio
+import threading
 from contextlib import nullcontext
 
 import pytest
@@ -16,6 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from statehouse._session import tracing
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._runtime import contract
 
 
 @pytest.fixture(scope="module")
@@ -90,3 +92,10 @@ def test_a_run_is_one_trace(statehouse, exporter, tracer, method, is_enclosed, m
     assert links == {trace.format_trace_id(model_call.context.trace_id) if is_linked else ""}
     has_our_spans = any(span.instrumentation_scope.name == "statehouse" for span in spans)
     assert has_our_spans == (is_linked and mode is True)
+
+
+def test_the_savers_self_test_is_not_traced(statehouse, exporter, tracer, monkeypatch):
+    monkeypatch.setattr(contract, "_has_passed", threading.Event())
+    StatehouseSaver(statehouse)
+    assert contract._has_passed.is_set()
+    assert [span.name for span in exporter.get_finished_spans()] == []

@@ -36,4 +36,8 @@ def check_outline(client, agent_id, path="", memo=None):
     responses = [message for item in light.steps for message in item.responses]
     expected = usages(message for run in full.runs for message in run.responses)
     assert sorted(repr(message.usage) for message in responses) == expected
+    if not light.page.abandoned:
+        unique = {item.id or id(item): item.usage for run in full.runs for item in run.responses}
+        total = sum(unique.values(), conversations.TokenUsage())
+        assert light.totals.tokens == total.input_tokens + total.output_tokens
     return light

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -14,6 +14,7 @@ from statehouse import ReplayEvent
 from statehouse._text_matching import is_json_document
 from statehouse._values.formatting import span
 from statehouse.conversations import Placeholder
+from statehouse.conversations._threads.outline import Totals
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
 from statehouse.models.events import (
@@ -266,6 +267,30 @@ def headline(event: ReplayEvent) -> str:
 def number_in(text: str) -> int | None:
     """Parse a non-negative integer that fits in 64 bits, or return None."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else None
+
+
+class Figures(NamedTuple):
+    """Totals as text. A lower bound begins with "≥", and what is not known is empty."""
+
+    steps: str
+    duration: str
+    tokens: str
+    cost: str
+
+
+def figures(totals: Totals) -> Figures:
+    """Format the totals of a thread, a run or a subagent."""
+    steps_bound = "≥ " if totals.lacks_steps else ""
+    calls_bound = "≥ " if totals.lacks_calls else ""
+    cost = ""
+    if totals.cost:
+        cost = ("≥ " if totals.cost.is_lower_bound else calls_bound) + dollars(totals.cost.dollars)
+    return Figures(
+        steps=f"{steps_bound}{totals.steps:,}" if totals.steps else "",
+        duration=steps_bound + span(totals.duration.total_seconds()) if totals.duration else "",
+        tokens=f"{calls_bound}{totals.tokens:,}" if totals.tokens else "",
+        cost=cost,
+    )
 
 
 def folded_result(result: str) -> str:

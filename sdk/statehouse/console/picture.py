@@ -12,13 +12,15 @@ taken, further ones queue behind them:
                   ##########
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from statehouse.console.formatting import figures
 from statehouse.console.transcript import last_text
-from statehouse.conversations._threads.outline import Outline, OutlineStep
+from statehouse.conversations._threads.outline import Outline, OutlineStep, totals_of
 
 LANES_MAX: Final = 7
 BARS_PER_LANE_MAX: Final = 600
@@ -26,6 +28,8 @@ BARS_PER_LANE_MAX: Final = 600
 _COLUMNS_MIN: Final = 24
 _STEPS_PER_COLUMN_MAX: Final = 8
 _NAMES_SHOWN: Final = 3
+_LABEL_SHARE: Final = 0.14
+"""The part of the width that stays free after the last subagent, for its label."""
 
 # Heights in pixels.
 _HIGHEST_BAR: Final = 88
@@ -51,13 +55,15 @@ class Lane(NamedTuple):
 
 
 class Band(NamedTuple):
-    """A subagent's background, and the `room` for its task on its right, in percent."""
+    """A subagent's background, and the `room` for its label on its right, in percent."""
 
     lane: Lane
     x: float
     width: float
     room: float
     task: str
+    used: str
+    """Its time and its tokens."""
 
 
 class Shape(NamedTuple):
@@ -76,6 +82,7 @@ class _Call:
     place: Place
     step: OutlineStep
     tokens: int
+    subagent_used: str = ""
 
 
 class Picture:
@@ -92,12 +99,14 @@ class Picture:
 
     def __init__(self, outline: Outline) -> None:
         self.places: dict[int, Place] = {}
-        self._subagents: list[tuple[Place, int, str]] = []
-        """The start, the end column and the task of each."""
+        self._subagents: list[tuple[Place, int, str, str]] = []
+        """The start, the end column, the task, and the time and tokens of each."""
         self._outline = outline
         self._calls: list[_Call] = []
         self._free_from = [0] * LANES_MAX
-        self.columns = max(self._lay_out(outline.outermost, Place(0, 0)), _COLUMNS_MIN)
+        end = self._lay_out(outline.outermost, Place(0, 0))
+        with_last_label = math.ceil(max(self._free_from) / (1 - _LABEL_SHARE))
+        self.columns = max(end, with_last_label, _COLUMNS_MIN)
         self.tokens_max = max((call.tokens for call in self._calls), default=0)
         self.lanes: list[Lane] = []
         self.height = 0
@@ -122,9 +131,10 @@ class Picture:
             lowest = _STUB_HEIGHT if self.tokens_max else _BARS_HEIGHT_MIN
             height = max(round(call.tokens * self._pixels_per_token), lowest)
             kind = "call" if call.tokens else "stub"
-            bars.append(
-                Shape(kind, self.lanes[lane], x, height, call.step.number, _call_label(call))
-            )
+            label = _call_label(call)
+            if call.subagent_used:  # A crowded lane has no room to say it.
+                label += f". The whole subagent: {call.subagent_used}"
+            bars.append(Shape(kind, self.lanes[lane], x, height, call.step.number, label))
         return bars
 
     def marks(self) -> list[Shape]:
@@ -146,9 +156,11 @@ class Picture:
     def bands(self) -> list[Band]:
         """Return the backgrounds of the subagents."""
         bands, next_x = [], [100.0] * LANES_MAX
-        for (lane, start), end, task in sorted(self._subagents, reverse=True):
+        for (lane, start), end, task, used in sorted(self._subagents, reverse=True):
             left, right = self.x_of(start), self.x_of(end)
-            bands.append(Band(self.lanes[lane], left, right - left, next_x[lane] - right, task))
+            bands.append(
+                Band(self.lanes[lane], left, right - left, next_x[lane] - right, task, used)
+            )
             next_x[lane] = left
         return bands
 
@@ -167,7 +179,7 @@ class Picture:
             self.lanes.append(Lane(self.height, height))
             self.height += height + (_MARKS_HEIGHT if lane in marked_lanes else _LANE_GAP)
 
-    def _lay_out(self, steps: Sequence[OutlineStep], start: Place) -> int:
+    def _lay_out(self, steps: Sequence[OutlineStep], start: Place, used: str = "") -> int:
         """Place one agent's steps and their subagents. Return the first column after them."""
         lane, end = start
         has_calls = any(item.responses for item in steps)
@@ -188,7 +200,7 @@ class Picture:
                     end -= 1
                 self.places[item.number] = Place(lane, end)
                 for tokens in sizes or [0]:
-                    self._calls.append(_Call(Place(lane, end), item, tokens))
+                    self._calls.append(_Call(Place(lane, end), item, tokens, used))
                     end += 1
                 room = _STEPS_PER_COLUMN_MAX - 1 if has_calls else 0
             if subagents := [subagent for item in parallel for subagent in item.subagents]:
@@ -199,9 +211,13 @@ class Picture:
     def _lay_out_subagent(self, steps: Sequence[OutlineStep], caller: Place) -> int:
         lanes = range(min(caller.lane + 1, LANES_MAX - 1), LANES_MAX)
         start, lane = min((max(self._free_from[lane], caller.column), lane) for lane in lanes)
-        end = self._free_from[lane] = self._lay_out(steps, Place(lane, start))
+        totals = figures(totals_of(steps))
+        used = ", ".join(
+            filter(None, [totals.duration, totals.tokens and f"{totals.tokens} tokens"])
+        )
+        end = self._free_from[lane] = self._lay_out(steps, Place(lane, start), used)
         task = last_text([item.step for item in steps[:1]], "user")
-        self._subagents.append((Place(lane, start), end, task))
+        self._subagents.append((Place(lane, start), end, task, used))
         return end
 
 

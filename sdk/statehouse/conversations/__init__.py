@@ -24,6 +24,7 @@ from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.model import (
     AbandonedBranch,
     AgentCommit,
+    Billing,
     ChatHistory,
     Conversation,
     ConversationDiff,
@@ -45,6 +46,7 @@ from statehouse.conversations.users import User
 __all__ = [
     "AbandonedBranch",
     "AgentCommit",
+    "Billing",
     "ChatHistory",
     "Conversation",
     "ConversationDiff",

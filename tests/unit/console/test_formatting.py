@@ -89,3 +89,9 @@ def test_invisible_characters_are_escaped_in_text_but_not_in_links():
     page = '<a href="/?id=a\u202eb">limit\u202e0001</a> a\u200bb \u05e9\u05dc\u05d5\u05dd'
     text = '<a href="/?id=a\u202eb">limit\\u202e0001</a> a\\u200bb \u05e9\u05dc\u05d5\u05dd'
     assert formatting.visible(page) == text
+
+
+def test_only_a_result_of_more_than_three_lines_is_folded():
+    assert formatting.folded_result("1\n2\n3\n") == ""
+    assert formatting.folded_result("1\n\n2\n3\n4") == "1\n2"
+    assert formatting.folded_result("x" * 1000) == "x" * 240

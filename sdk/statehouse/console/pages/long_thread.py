@@ -34,7 +34,9 @@ async def variables(
     page, outlines = transcript.conversation, context.console.outlines
     # A subagent's steps keep their numbers on its own page.
     path = "" if "" in paths else page.path
-    has_long_turn = _may_have_long_turn(transcript)
+    has_long_turn = _may_have_long_turn(transcript) or (
+        commits < LONG_CHAT_COMMITS and _is_part_of_session(transcript)
+    )
     is_long = has_long_turn or commits >= LONG_CHAT_COMMITS
     waits, outline = bool(context.text("count")), None
     if has_long_turn or (is_long and (waits or outlines.has_whole(view, page.agent_id, path))):
@@ -49,6 +51,17 @@ async def variables(
         "picture": await run_in_threadpool(Picture, outline) if outline else None,
         "page_outline": await run_in_threadpool(Outline.of_page, page),
     }
+
+
+def _is_part_of_session(transcript: Transcript) -> bool:
+    """Return whether a page is one of several of a session that has tokens to add up.
+
+    Only LangGraph commits every step. Elsewhere, one commit may hold a turn of any length.
+    """
+    page = transcript.conversation
+    if page.framework == "langgraph" or not (page.earlier or transcript.later):
+        return False
+    return any(message.usage for step in page.steps for message in step.messages)
 
 
 def _may_have_long_turn(transcript: Transcript) -> bool:

@@ -17,7 +17,6 @@ from statehouse import InvalidRequestError, PermissionDeniedError, provenance
 from statehouse.console import diagram, formatting
 from statehouse.console.forms import read_fields
 from statehouse.console.investigations import Investigation
-from statehouse.provenance._walk.ranking import shares_subject
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.redaction import for_display
@@ -25,6 +24,7 @@ from statehouse.errors import TrimmedError
 from statehouse.models.events import ErasureChange
 from statehouse.provenance import Change, Copy, Question, Trace
 from statehouse.provenance._verdicts.matching import SENTENCES_MAX
+from statehouse.provenance._walk.ranking import shares_subject
 
 WAIT_S: Final = 1.0
 """How long a page waits for the result before it shows the progress instead."""

@@ -52,6 +52,7 @@ def abridged_message(message: Message) -> Message:
         is_error=message.is_error,
         model=message.model,
         usage=message.usage,
+        billing=message.billing,
         is_internal=message.is_internal,
     )
 

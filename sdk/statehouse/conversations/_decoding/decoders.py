@@ -157,13 +157,17 @@ class Decoder(ABC):
     ) -> Conversation:
         """Read a page for the console's totals and its picture of a run.
 
-        The page begins with a whole run, even if that exceeds `limit`. Its steps need only their
+        The page begins with a whole turn, even if that exceeds `limit`. Its steps need only their
         usage, their errors and the start of their texts. By default they come from `read`.
         """
-        has_deletions = any(is_deleted for _, is_deleted in cache.take_changes())
-        if has_deletions or not isinstance(cache.content, dict):
+        changes = cache.take_changes()
+        if any(is_deleted for _, is_deleted in changes) or not isinstance(cache.content, dict):
             cache.content = {}
         known: tuple[Step, ...] = cache.content.get(path, ())
+        # A subagent in the background goes on after the step that it belongs to.
+        subagent_paths = {subgraph.path for step in known for subgraph in step.subgraphs}
+        if any(self.path_of(key) in subagent_paths for key, _ in changes):
+            known = ()
         size = (limit or 0) + _OUTLINE_PAGE_STEPS
         while True:
             page = await self.read(source, paths, path, size, before)
@@ -171,10 +175,10 @@ class Decoder(ABC):
             if page.earlier is None:
                 break
             spare = range(1, len(steps) - limit + 1) if limit else ()
-            if starts := [index for index in spare if steps[index].starts_run]:
-                if page.earlier == steps[0].id:  # Then any step's id is a cursor.
+            if starts := [index for index in spare if _starts_task(steps[index])]:
+                if cursor := await self.cursor_before(source, page, steps[starts[-1]]):
                     steps = steps[starts[-1] :]
-                    page = replace(page, earlier=steps[0].id)
+                    page = replace(page, earlier=cursor)
                 break
             # A page's first step lacks what `read` infers from the step before it.
             if not limit and len(steps) > 1 and steps[1] in known:
@@ -185,6 +189,14 @@ class Decoder(ABC):
         if page.earlier is None and before is None:
             cache.content[path] = steps
         return replace(page, steps=steps, messages=(), state={})
+
+    async def cursor_before(self, source: Source, page: Conversation, step: Step) -> str | None:
+        """Return the `before` that reads what precedes one of a page's steps, if there is one."""
+        return step.id if page.earlier == page.steps[0].id else None
+
+    def path_of(self, key: str) -> str | None:
+        """Return the conversation of which a key holds an item, or None if that is not known."""
+        return None
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""
@@ -258,6 +270,12 @@ class Decoder(ABC):
     async def unfinished(self, sources: Sequence[Source]) -> set[str]:
         """Return the agents whose last run is known to have more to do. Called for each list."""
         return set()
+
+
+def _starts_task(step: Step) -> bool:
+    """Return whether a step starts a run with new input, which instructions may precede."""
+    is_instruction = any(message.role == "system" for message in step.messages)
+    return step.starts_run and (step.has_input or is_instruction)
 
 
 @cache

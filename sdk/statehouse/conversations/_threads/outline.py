@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
+from typing import Final
 
 from statehouse.conversations._decoding.abridging import CHANGED_FILES, MERGED_STEPS, abridged_page
-from statehouse.conversations._threads.prices import cost_of_messages
+from statehouse.conversations._threads.durations import working_time
+from statehouse.conversations._threads.prices import Cost, cost_of_messages, sum_of_costs
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
@@ -20,6 +22,9 @@ from statehouse.conversations.model import (
     Placeholder,
     Step,
 )
+
+_SUBAGENT_TOOL: Final = "task"
+"""The tool with which deepagents runs a subagent."""
 
 
 @dataclass(slots=True, eq=False)
@@ -68,8 +73,10 @@ class OutlineStep:
     @property
     def may_hide_calls(self) -> bool:
         """Whether it may have made model calls that cannot be counted."""
-        if any(isinstance(message.text, Placeholder) for message in self._generated):
+        if self.step.lacks_usage or any(map(_lacks_usage, self._generated)):
             return True
+        if not self.subagents and any(item.name == _SUBAGENT_TOOL for item in self._generated):
+            return True  # It has the result of a subagent whose steps were not stored.
         step = self.step
         is_only_checkpoint = step.resume is not None and step.resume.checkpoint_id == step.id
         if not is_only_checkpoint or step.name in (INPUT, UPDATE):
@@ -95,9 +102,9 @@ class Totals:
 
     Attributes:
         steps: The number of steps.
-        duration: The time that they ran, without any wait between two runs.
+        duration: The time that they ran, without the pauses before they were resumed.
         tokens: The input and output tokens.
-        cost: In US dollars, or None unless the price of every model is known.
+        cost: None unless the price of every call is known.
         lacks_steps: Whether `steps` and `duration` are only lower bounds.
         lacks_calls: Whether `tokens` and `cost` are only lower bounds.
     """
@@ -105,18 +112,16 @@ class Totals:
     steps: int = 0
     duration: timedelta = timedelta()
     tokens: int = 0
-    cost: float | None = None
+    cost: Cost | None = None
     lacks_steps: bool = False
     lacks_calls: bool = False
 
     def __add__(self, other: Totals) -> Totals:
-        costs = [part.cost for part in (self, other) if part.tokens]
-        known_costs = [cost for cost in costs if cost is not None]
         return Totals(
             steps=self.steps + other.steps,
             duration=self.duration + other.duration,
             tokens=self.tokens + other.tokens,
-            cost=sum(known_costs) if costs and known_costs == costs else None,
+            cost=sum_of_costs(part.cost for part in (self, other) if part.tokens),
             lacks_steps=self.lacks_steps or other.lacks_steps,
             lacks_calls=self.lacks_calls or other.lacks_calls,
         )
@@ -144,6 +149,11 @@ class OutlineRun:
         steps = [item.step for item in self.steps]
         steps = [replace(step, is_abandoned=False) if step.is_abandoned else step for step in steps]
         return replace(self.page, steps=tuple(steps)).runs[0]
+
+    @property
+    def has_input(self) -> bool:
+        """Whether it was called with new input, as opposed to an approval or nothing."""
+        return any(item.step.has_input for item in self.steps)
 
     @property
     def own_input(self) -> str:
@@ -185,23 +195,34 @@ class OutlineRun:
         """What it used."""
         steps = list(with_subagents(self.steps))
         responses = [message for item in steps for message in item.responses]
-        usages = [message.usage for message in responses if message.usage]
-        counts = [item.step.updates.get(MERGED_STEPS, 1) for item in steps]
-        is_cut = self.is_cut or any(
-            item.follows_loss or any(inner.earlier for inner in item.step.subgraphs)
-            for item in steps
-        )
-        # The time of a resuming call is not stored, so its subagent's steps show it best.
         started_at = min(filter(None, (item.step.started_at for item in steps)), default=None)
-        duration = self.ended_at - started_at if self.ended_at and started_at else timedelta()
-        return Totals(
-            steps=sum(counts),
-            duration=max(duration, timedelta()),
-            tokens=sum(usage.input_tokens + usage.output_tokens for usage in usages),
-            cost=cost_of_messages(responses, started_at),
-            lacks_steps=is_cut or max(counts) > 1,
-            lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
-        )
+        stopped_at = None
+        if self.previous and not self.has_input and self.previous.run.status == "pending":
+            stopped_at = self.previous.ended_at
+        totals = totals_of(self.steps, is_cut=self.is_cut, stopped_at=stopped_at)
+        return replace(totals, cost=cost_of_messages(responses, started_at))
+
+
+@dataclass(eq=False)
+class OutlineTask:
+    """A run, and those that resumed it after an approval, a failure or a kill."""
+
+    runs: list[OutlineRun]
+
+    @property
+    def last(self) -> OutlineRun:
+        """The run that gives it its status."""
+        return next(run for run in reversed(self.runs) if not is_only_update(run.run))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can be resumed. An ADK run goes on to its end after it has asked."""
+        return self.last.run.status != "completed" or any(item.asks for item in self.last.steps)
+
+    @property
+    def totals(self) -> Totals:
+        """What its runs used, without any `update_state` between them."""
+        return sum((run.totals for run in self.runs if not is_only_update(run.run)), Totals())
 
 
 class Outline:
@@ -251,6 +272,23 @@ class Outline:
         return sum((run.totals for run in self.runs), Totals())
 
     @cached_property
+    def tasks(self) -> list[OutlineTask]:
+        """Its runs, grouped with those that resumed them. An `update_state` alone is no task."""
+        tasks = []
+        by_last_run: dict[OutlineRun | None, OutlineTask] = {}
+        for run in self.runs:
+            task = by_last_run.pop(run.previous, None)
+            if task and not run.has_input and (task.is_open or is_only_update(run.run)):
+                task.runs.append(run)
+            elif is_only_update(run.run):
+                continue
+            else:
+                task = OutlineTask([run])
+                tasks.append(task)
+            by_last_run[run] = task
+        return tasks
+
+    @cached_property
     def subagent_count(self) -> int:
         """How many subagents the current branch has. One that was resumed counts once."""
         return len({subgraph.path for item in self.steps for subgraph in item.step.subgraphs})
@@ -273,6 +311,37 @@ class Outline:
             for inner in with_subagents([item]):
                 self._by_id.setdefault(inner.step.id, (inner, run))
         return steps
+
+
+def totals_of(
+    outermost: Sequence[OutlineStep], *, is_cut: bool = False, stopped_at: datetime | None = None
+) -> Totals:
+    """Return what a run or a subagent used, without its cost. See `working_time`."""
+    steps = list(with_subagents(outermost))
+    usages = [message.usage for item in steps for message in item.responses if message.usage]
+    counts = [item.step.updates.get(MERGED_STEPS, 1) for item in steps]
+    is_cut = is_cut or any(
+        item.follows_loss or any(inner.earlier for inner in item.step.subgraphs) for item in steps
+    )
+    return Totals(
+        steps=sum(counts),
+        duration=working_time([item.step for item in outermost], stopped_at=stopped_at),
+        tokens=sum(usage.input_tokens + usage.output_tokens for usage in usages),
+        lacks_steps=is_cut or sum(counts) > len(steps),
+        lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
+    )
+
+
+def _lacks_usage(message: Message) -> bool:
+    """Return whether a model may have written a message that has no usage."""
+    is_response = bool(message.model or message.tool_calls)
+    return isinstance(message.text, Placeholder) or (is_response and message.usage is None)
+
+
+def is_only_update(run: ConversationRun) -> bool:
+    """Return whether it is an `update_state`, as by a thread's correction, which runs nothing."""
+    first, *others = run.steps
+    return first.name == UPDATE and all(step.status == "pending" for step in others)
 
 
 def was_cancelled(step: Step) -> bool:

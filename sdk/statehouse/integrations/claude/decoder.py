@@ -13,6 +13,7 @@ from statehouse.conversations._decoding.sessions import (
     last_name,
 )
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.billing import anthropic_billing
 from statehouse.conversations._formats.content import (
     as_dict,
     as_text,
@@ -43,6 +44,9 @@ _OUTPUT_ACCEPTED: Final = "Structured output provided successfully"
 _STOP_HOOK_FEEDBACK: Final = "Stop hook feedback:"
 _NOTICES: Final = ("<task-notification>", "<local-command-", "<command-", "[Request interrupted by")
 """How the messages begin that Claude Code itself writes in the user's role."""
+_SUBAGENT_TOOLS: Final = ("Agent", "Task")
+_NO_MODEL: Final = "<synthetic>"
+"""The model of the messages that Claude Code writes in the assistant's role."""
 _LOOKBACK_ENTRIES: Final = 16
 """How far to look for a prompt's parent. Bookkeeping entries can lie between the two."""
 
@@ -119,7 +123,26 @@ class ClaudeDecoder(SessionDecoder):
             has_input=any(message.role == "user" for message in messages),
             ends_run=False if _continues_run(item) else None,
             output=messages[-1] if is_structured else None,
+            lacks_usage=bool(item.get("isCompactSummary")) or _has_provisional_usage(item),
         )
+
+    async def combine(self, source: Source, pairs: Sequence[tuple[Entry, Step]]) -> list[Step]:
+        """Give all entries of a response the usage of its last one, since only that is final."""
+        steps = [step for _, step in pairs]
+        last_steps = {item.id: step for step in steps for item in step.messages if item.usage}
+        for index, step in enumerate(steps):
+            *results, response = step.messages
+            last = last_steps.get(response.id, step)
+            if response.id and last is not step:
+                final = last.messages[-1]
+                response = replace(response, usage=final.usage, billing=final.billing)
+                steps[index] = replace(
+                    step, messages=(*results, response), lacks_usage=last.lacks_usage
+                )
+        return steps
+
+    async def cursor_before(self, source: Source, page: Conversation, step: Step) -> str | None:
+        return step.id
 
     async def page(
         self, source: Source, path: str, limit: int | None, before: str | None
@@ -180,8 +203,21 @@ class ClaudeDecoder(SessionDecoder):
             if path in paths:
                 # Pass no paths, so that subagents that refer to each other cannot recurse forever.
                 step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
+            elif subagent_ids[step.id]:
+                step = replace(step, lacks_usage=True)
             steps.append(step)
-        return replace(conversation, steps=tuple(steps))
+        return replace(conversation, steps=_mark_missing_subagents(steps))
+
+
+def _mark_missing_subagents(steps: list[Step]) -> tuple[Step, ...]:
+    """Mark the calls of subagents that have not returned, since only a result leads to one."""
+    returned = {item.tool_call_id for step in steps if step.subgraphs for item in step.messages}
+    marked = []
+    for step in steps:
+        calls = [call for message in step.messages for call in message.tool_calls]
+        is_missing = any(call.name in _SUBAGENT_TOOLS and call.id not in returned for call in calls)
+        marked.append(replace(step, lacks_usage=True) if is_missing else step)
+    return tuple(marked)
 
 
 def _continues_run(entry: dict[str, Any]) -> bool:
@@ -189,6 +225,12 @@ def _continues_run(entry: dict[str, Any]) -> bool:
     body = as_dict(entry.get("message"))
     is_rejection = text_of(body.get("content")).startswith(_STOP_HOOK_FEEDBACK)
     return body.get("stop_reason") == "tool_use" or (entry["type"] == "user" and is_rejection)
+
+
+def _has_provisional_usage(entry: dict[str, Any]) -> bool:
+    """Return whether an entry was written before its response had ended."""
+    body = as_dict(entry.get("message"))
+    return "usage" in body and body.get("stop_reason", "") is None
 
 
 def _messages_of(entry: dict[str, Any]) -> list[Message]:
@@ -201,7 +243,7 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
     message = Message(
         "system" if is_generated else role_of(entry["type"]),
         text_of(content),
-        # The entries of one response share its id, and each repeats its usage.
+        # The entries of one response share its id.
         id=as_text(body.get("id") or entry.get("uuid")),
         tool_calls=tuple(tool_calls_of(content)),
         is_error=bool(entry.get("isApiErrorMessage")),
@@ -209,12 +251,13 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         images=images_of(content),
         is_internal=entry["type"] == "user" and text_of(content).startswith(_NOTICES),
         shown_text=shown_text_of(content) if entry["type"] == "assistant" else None,
-        model=as_text(body.get("model")),
+        model="" if body.get("model") == _NO_MODEL else as_text(body.get("model")),
         usage=usage_of(
             input_tokens=count_of(usage.get("input_tokens")) + cache_read + cache_write,
             output_tokens=usage.get("output_tokens"),
             cache_read_tokens=cache_read,
             cache_write_tokens=cache_write,
         ),
+        billing=anthropic_billing(usage) if usage else None,
     )
     return results if results and not message.text else [*results, message]

@@ -15,6 +15,7 @@ from statehouse.conversations._decoding.sessions import (
     read_value,
 )
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.billing import gemini_billing
 from statehouse.conversations._formats.content import (
     as_dict,
     as_list,
@@ -125,6 +126,8 @@ class GoogleAdkDecoder(SessionDecoder):
             run_id=as_text(item.get("invocation_id")),
             ends_run=False if _is_inner_result(item) else None,
             output=messages[-1] if messages and actions.get("skip_summarization") else None,
+            # A response without content has no message that could carry its usage.
+            lacks_usage=bool(compaction or (item.get("usage_metadata") and not messages)),
         )
 
     async def page(
@@ -218,6 +221,7 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
     output = count_of(usage.get("candidates_token_count")) + count_of(
         usage.get("thoughts_token_count")
     )
+    is_grounded = bool(event.get("grounding_metadata"))
     message = Message(
         "user" if author == "user" else "assistant",
         text,
@@ -229,10 +233,12 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
         shown_text=None if author == "user" or not _parts_text(parts) else shown_text_of(parts),
         model=as_text(event.get("model_version")),
         usage=usage_of(
-            input_tokens=usage.get("prompt_token_count"),
+            input_tokens=count_of(usage.get("prompt_token_count"))
+            + count_of(usage.get("tool_use_prompt_token_count")),
             output_tokens=output,
             cache_read_tokens=usage.get("cached_content_token_count"),
         ),
+        billing=gemini_billing(usage, is_grounded=is_grounded) if usage else None,
     )
     return [*messages, message]
 

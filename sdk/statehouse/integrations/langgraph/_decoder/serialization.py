@@ -12,6 +12,7 @@ from uuid import UUID
 
 import msgspec
 
+from statehouse.conversations._formats.billing import langchain_usage
 from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
     as_dict,
@@ -24,7 +25,6 @@ from statehouse.conversations._formats.content import (
     text_of,
     tool_call,
     unreadable,
-    usage_of,
 )
 from statehouse.conversations._formats.images import images_of
 from statehouse.conversations.model import Message, Placeholder, Role
@@ -201,11 +201,8 @@ def message_of(value: Any) -> Message:
 def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
     kind = as_text(fields.get("role") or fields.get("type"))
     calls = as_list(fields.get("tool_calls")) + as_list(fields.get("invalid_tool_calls"))
-    response, usage = (
-        as_dict(fields.get("response_metadata")),
-        as_dict(fields.get("usage_metadata")),
-    )
-    cache = as_dict(usage.get("input_token_details"))
+    response = as_dict(fields.get("response_metadata"))
+    usage, billing = langchain_usage(fields)
     extras = as_dict(fields.get("additional_kwargs"))
     role = role_of(kind.removesuffix("MessageChunk").lower())
     return Message(
@@ -223,12 +220,8 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         is_internal=extras.get("lc_source") == "summarization",
         reasoning=reasoning_of(content) or as_text(extras.get("reasoning_content")),
         model=as_text(response.get("model_name") or response.get("model")),
-        usage=usage_of(
-            input_tokens=usage.get("input_tokens"),
-            output_tokens=usage.get("output_tokens"),
-            cache_read_tokens=cache.get("cache_read"),
-            cache_write_tokens=cache.get("cache_creation"),
-        ),
+        usage=usage,
+        billing=billing,
     )
 
 

@@ -404,10 +404,12 @@ class StepBuilder:
             resume = self._resume_point(child.commit_ts, child, reruns=True)
         else:
             resume = self._resume_point(max(task.commit_ts, parent.commit_ts), parent, status)
+        node = _name_of(task, transition)
+        is_summary = node.startswith("SummarizationMiddleware") and task.values(self._channel)
         return Step(
             id=_step_id(task),
             commit_ts=task.commit_ts,
-            name=_name_of(task, transition),
+            name=node,
             status=status,
             ended_at=_ended_at(task, child),
             updates=updates,
@@ -420,6 +422,7 @@ class StepBuilder:
             path=self._path,
             run_id=as_text((child or parent).metadata.get("run_id")),
             resume=resume,
+            lacks_usage=bool(is_summary or updates.get("_summarization_event")),
         )
 
     def _checkpoint_step(self, transition: Transition, child: Checkpoint) -> Step:

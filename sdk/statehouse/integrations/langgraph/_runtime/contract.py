@@ -6,8 +6,9 @@ The behavior decides, not the version number, since even a patch release may cha
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
+from importlib import import_module
 from importlib.metadata import version
 from typing import Any, Final, TypedDict
 
@@ -105,11 +106,21 @@ def _run_graph() -> dict[str, Any]:
     probe = _Probe()
     graph = StateGraph(_State).add_node("node", probe.node).add_edge(START, "node")
     config: Any = context.config_with_saver({"thread_id": _NAME}, probe)
-    with tracing_context(enabled=False):
+    with tracing_context(enabled=False), _without_instrumentation():
         graph.compile(InMemorySaver(), name=_NAME).invoke(
             {"text": _NAME}, config, durability="sync"
         )
     return probe.seen
+
+
+def _without_instrumentation() -> AbstractContextManager[None]:
+    """Silence the tracers that instrument LangChain through OpenTelemetry, such as Phoenix."""
+    try:
+        utilities = import_module("opentelemetry.instrumentation.utils")
+        silenced: AbstractContextManager[None] = utilities.suppress_instrumentation()
+    except (ImportError, AttributeError):
+        return nullcontext()
+    return silenced
 
 
 def _broken_parts(seen: dict[str, Any]) -> list[str]:
