@@ -381,8 +381,9 @@ def test_a_task_is_one_row_with_its_last_status_and_its_sums(statehouse, saver, 
     assert runs.count('class="summary"') == 2
     assert re.search(r"Completed Work\. t \d+ \d+ \w+ 3,000", text_of(runs))
     assert "Waiting" not in page("/agent?id=t")
-    (task,) = outline_of(statehouse, limit=1).tasks
-    assert task.totals == outline_of(statehouse).tasks[-1].totals
+    latest = outline_of(statehouse, limit=1)
+    paged = outline_of(statehouse, limit=1, before=latest.page.earlier).tasks + latest.tasks
+    assert [task.totals for task in paged] == [task.totals for task in outline_of(statehouse).tasks]
 
 
 class DyingSaver(StatehouseSaver):

@@ -24,7 +24,7 @@ CALLS = {
     "chat-unlisted": (chat, "gpt-5", "scale"),
     "responses-priority": (responses, "gpt-5", "priority"),
     "google": (google, "gemini-3.8-flash", "standard"),
-    "google-flex": (google, "gemini-3.8-flash", "flex"),
+    "google-flex": (google, "gemini-4-neon", "flex"),
 }
 
 

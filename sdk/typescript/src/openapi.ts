@@ -1281,6 +1281,7 @@ export interface components {
          *             marked summary, a hosted tool's result, or an old message that a caller sent again.
          *         shown_text: The text as the framework gives it to the application, if that is not `text`.
          *             It lacks the names in brackets, and is empty for structured output.
+         *         billing: What else the price of its model call depends on.
          */
         Message: {
             /** @enum {unknown} */
@@ -1315,6 +1316,8 @@ export interface components {
             is_internal?: boolean;
             /** @default null */
             shown_text?: string | null;
+            /** @default null */
+            billing?: components["schemas"]["Billing"] | null;
         };
         /**
          * ToolCall
@@ -1352,6 +1355,33 @@ export interface components {
             cache_write_tokens?: number;
         };
         /**
+         * Billing
+         * @description What the price of a model call depends on, besides its model and its `TokenUsage`.
+         *
+         *     Attributes:
+         *         tier: The service tier, such as `flex`. Empty for the standard one, and `unknown` if the
+         *             framework does not keep it.
+         *         cache_write_1h_tokens: The tokens that were written to the cache for an hour.
+         *         input_audio_tokens: The input tokens that were audio.
+         *         output_audio_tokens: The output tokens that were audio.
+         *         output_reasoning_tokens: The output tokens that are known to be reasoning.
+         *         is_partial: Whether there may be further charges, as for a tool that the provider ran.
+         */
+        Billing: {
+            /** @default  */
+            tier?: string;
+            /** @default 0 */
+            cache_write_1h_tokens?: number;
+            /** @default 0 */
+            input_audio_tokens?: number;
+            /** @default 0 */
+            output_audio_tokens?: number;
+            /** @default 0 */
+            output_reasoning_tokens?: number;
+            /** @default false */
+            is_partial?: boolean;
+        };
+        /**
          * Step
          * @description One unit of work: an attempt to run a graph's node, or an entry of a session.
          *
@@ -1380,6 +1410,8 @@ export interface components {
          *             that; the run then counts as finished unless another of its steps follows.
          *         output: If its run may end with it, the last message of the state. None means the last
          *             one that the steps added.
+         *         lacks_usage: Whether its run is known to have used tokens that no message reports, as for
+         *             writing a summary.
          */
         Step: {
             id: string;
@@ -1425,6 +1457,8 @@ export interface components {
             ends_run?: boolean | null;
             /** @default null */
             output?: components["schemas"]["Message"] | null;
+            /** @default false */
+            lacks_usage?: boolean;
         };
         /**
          * Interrupt

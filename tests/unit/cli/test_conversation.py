@@ -73,7 +73,7 @@ def test_the_last_lines_do_not_repeat_steps_whose_checkpoints_came_late(ctl, cli
     for arguments in late:
         StatehouseSaver(client).put(*arguments)
     lines = ctl("replay", "t").lines
-    assert "interrupted" in lines[-1]
+    assert "waiting" in lines[-1]
     for count in (1, 2):
         assert ctl("replay", "t", "--limit", count).lines == lines[-count:]
         assert ctl("tail", "t", "-n", count).lines == lines[-count:]

@@ -235,7 +235,7 @@ class Outline:
         steps: All steps of the current branch, in the order of their numbers.
     """
 
-    def __init__(self, page: Conversation) -> None:
+    def __init__(self, page: Conversation, *, has_later: bool = False) -> None:
         self.page = page
         self.runs: list[OutlineRun] = []
         self._by_id: dict[str, tuple[OutlineStep, OutlineRun]] = {}
@@ -249,6 +249,8 @@ class Outline:
             # A new input drops the tasks that were running, and with them their subagents.
             if run.previous and run.steps[0].step.has_input:
                 run.previous.is_cut |= run.previous.run.status == "pending"
+        if has_later and page.steps and (last := self.run_of(page.steps[-1].id)):
+            last.is_cut |= last.run.status == "pending"
         self.steps = list(with_subagents(self.outermost))
         for number, item in enumerate(self.steps, 1):
             item.number = number

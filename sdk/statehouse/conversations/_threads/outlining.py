@@ -101,7 +101,7 @@ async def read_outline(
     if (path, limit, before) not in memo.outlines:
         source = _LimitedSource(client, agent_id, at, _Allowance(bytes_max))
         page = await decoder.outline(source, paths, path, limit, before, memo.cache)
-        memo.outlines[path, limit, before] = Outline(page)
+        memo.outlines[path, limit, before] = Outline(page, has_later=before is not None)
         if limit is None:
             memo.whole_paths.add(path)
     return memo.outlines[path, limit, before]

@@ -119,8 +119,8 @@ class OutlineReader(GraphReader):
 
     async def whole_turns(
         self, limit: int | None, before: str | None, since: int
-    ) -> tuple[list[Checkpoint], int | None]:
-        """Return a page's checkpoints, oldest first, and the limit at which it starts a turn."""
+    ) -> tuple[list[Checkpoint], str | None]:
+        """Return a page's checkpoints, oldest first, and the cursor of the previous page."""
         if limit is None and not (self.keys.ns or self._cache.has_all_ids):
             await self._scan_checkpoints()
         if before:
@@ -133,8 +133,12 @@ class OutlineReader(GraphReader):
         while limit is not None:
             chain = await self.ancestry(head, count)
             for index in range(len(chain) - limit, 0, -1):
-                if _starts_turn(chain[index - 1], chain[index]):
-                    return chain[index - 1 :], len(chain) - index
+                parent, child = chain[index - 1], chain[index]
+                # The tasks at which a turn stopped are decoded with the next one's input
+                # checkpoint, so that stays on their page.
+                start = index if child.source == "input" and parent.may_start_tasks else index - 1
+                if _starts_turn(parent, child) and start < len(chain) - 1:
+                    return chain[start:], chain[start].id
             if len(chain) < count:
                 break
             count *= 4

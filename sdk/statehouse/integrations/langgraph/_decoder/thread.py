@@ -536,8 +536,10 @@ class _ThreadOutliner(_ThreadReader):
         """Read the turns that end at the checkpoint `before`, with only commits after `since`."""
         source, reader = self._source, self._reader(path)
         conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
-        chain, limit = await reader.whole_turns(limit, before, since)
-        edges, earlier = _page(chain, limit, since) if chain else ([], None)
+        chain, earlier = await reader.whole_turns(limit, before, since)
+        edges: list[Edge] = list(pairwise(chain))
+        if chain and earlier is None:
+            edges, _ = _page(chain, None, since)
         if not edges:
             return conversation
         last = next((child for _, child in reversed(edges) if not child.loss), chain[-1])
