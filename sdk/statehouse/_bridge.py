@@ -21,12 +21,14 @@ from statehouse._session.drivers import (
 from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
 from statehouse._values.codec import Encoded
+from statehouse._wire.requests import RollbackGuard
 from statehouse.config import ClientConfig
 from statehouse.models.history import Head
 from statehouse.models.state import Get, Scan
 
 __all__ = [
     "Location",
+    "RollbackGuard",
     "inline_view",
     "location_of",
     "new_async_client",

@@ -9,7 +9,15 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from statehouse._values import manifests
-from statehouse.models.events import ACTIONS, ErasureChange, Metadata, Operation, Proof, ReplayEvent
+from statehouse.models.events import (
+    ACTIONS,
+    AttributesChange,
+    ErasureChange,
+    Metadata,
+    Operation,
+    Proof,
+    ReplayEvent,
+)
 from statehouse.models.history import VerificationResult
 from statehouse.models.state import bytes_of, us_of_datetime
 
@@ -61,6 +69,16 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
     user: str = ""
     ranges: msgspec.Raw = msgspec.Raw()
     actions: tuple[BodyAction, ...] = ()
+    provenance: msgspec.Raw = msgspec.Raw()
+
+    def agents(self) -> set[tuple[str, str]]:
+        """Return the namespace and id of each agent that the transaction wrote or read."""
+        rows: list[Any] = [*self.operations]
+        rows += [action.skipped for action in self.actions if action.skipped]
+        rows += _list_in(self.preconditions) + _list_in(self.ranges)
+        for observations_or_links in _list_in(self.provenance):
+            rows += observations_or_links
+        return {(row[0], row[1]) for row in rows}
 
     def action_names(self) -> list[str]:
         """Return the `Operation.action` of each operation."""
@@ -68,6 +86,10 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
         skipped = {action.position for action in self.actions if action.skipped}
         indexes = range(len(self.operations) + len(skipped))
         return [action_names.get(index, "") for index in indexes if index not in skipped]
+
+
+def _list_in(field: msgspec.Raw) -> list[Any]:
+    return list(msgspec.msgpack.decode(field) or ()) if field else []
 
 
 _BODY_DECODER: Final = msgspec.msgpack.Decoder(Body)
@@ -103,6 +125,15 @@ GENESIS: Final = bytes(32)
 """The hash before the first event."""
 
 
+class Link(NamedTuple):
+    """One commit of the hash chain, or a range of trimmed commits with the hash of its last."""
+
+    first: int
+    last: int
+    hash: bytes
+    is_trimmed: bool
+
+
 class Chain:
     """Checks the hashes of consecutive events, starting from a trusted one."""
 
@@ -116,9 +147,13 @@ class Chain:
         self, first: int, last: int, previous_hash: bytes, event_hash: bytes
     ) -> str | None:
         """Like `advance`, but skip a range of trimmed events, which cannot be verified."""
-        if (first, previous_hash) != (self.commit_ts + 1, self.chain_hash):
+        if last <= self.commit_ts or len(event_hash) != len(GENESIS):
+            return f"the range of trimmed events from {first} to {last} is malformed"
+        # The range may have grown over the current commit since that was read.
+        has_begun = first <= self.commit_ts
+        if not has_begun and (first, previous_hash) != (self.commit_ts + 1, self.chain_hash):
             return f"trimmed events from {first} on do not follow {self.chain_hash.hex()}"
-        self.trimmed += last + 1 - first
+        self.trimmed += last - self.commit_ts
         self.commit_ts, self.chain_hash = last, event_hash
         return None
 
@@ -207,6 +242,8 @@ def check_event(event: ReplayEvent, *, complete: bool = False) -> str | None:
         return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
     if (body.txn_id, body.metadata) != (event.txn_id, _body_metadata(event.metadata)):
         return "its transaction id or metadata is not what was committed"
+    if body.user != event.user:
+        return f"it was committed by the login {body.user!r}, not {event.user!r}"
     if complete and len(event.operations) != len(body.operations):
         return (
             f"it reports {len(event.operations)} operations, but its body has"
@@ -260,30 +297,37 @@ def _check_order(
 
 
 def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
-    committed_operations = {
-        operation[:4]: (operation, action_name)
-        for operation, action_name in zip(body.operations, body.action_names(), strict=False)
-    }
+    # Each search continues after the last match, so no operation can be repeated or moved.
+    remaining = zip(body.operations, body.action_names(), strict=False)
     if not len(proof.stored) == len(event.operations) == len(proof.salts or event.operations):
         return "its proof belongs to other operations"
     salts = proof.salts or (b"",) * len(event.operations)
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
         reported = _body_operation(operation, stored, salt)
-        recorded, action = committed_operations.get(reported[:4], (None, ""))
+        recorded, action = next(
+            (pair for pair in remaining if pair[0][:4] == reported[:4]), (None, "")
+        )
         if recorded is not None and recorded.kind == _LARGE and stored:
             is_json = not isinstance(operation.value, bytes)
             reported = _large_operation(operation, stored, salt, is_json=is_json)
             if reported != recorded and not manifests.is_valid_json(stored):
                 # Its writer called it JSON, and it was read as bytes.
                 reported = _large_operation(operation, stored, salt, is_json=True)
-        is_absent = operation.erased or operation.trimmed
-        is_same = recorded == reported or (recorded is not None and is_absent)
-        if not is_same or action != operation.action:
+        is_same = recorded == reported or (recorded is not None and _is_withheld(operation))
+        # A history file does not say whether a lease expired or was released.
+        omits_action = operation.system_change is not None and not operation.action
+        if not is_same or not (action == operation.action or omits_action):
             subject = (
                 operation.system_change or f"version {operation.version} of key {operation.key!r}"
             )
             return f"{subject} is not what was committed"
     return None
+
+
+def _is_withheld(operation: Operation) -> bool:
+    """Return whether an operation is erased or trimmed, and so makes no claim about its value."""
+    is_empty = operation.value is None and operation.system_change in (None, AttributesChange())
+    return (operation.erased or operation.trimmed) and is_empty and not operation.deleted
 
 
 def _body_metadata(metadata: Metadata) -> tuple[Any, ...]:

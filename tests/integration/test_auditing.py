@@ -4,11 +4,19 @@ import io
 import json
 import re
 import sys
+from datetime import timedelta
 
 import pytest
+from statehouse._shared import x509
+from statehouse.cli import history_file
 from statehouse.cli.main import run
+from statehouse.models import Attached
+from statehouse.models.attributes import ATTRIBUTES_KEY
+from statehouse_proto.services import CLUSTER_SERVICE
 
+from statehouse import check_events
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
 
 FORGERY = "x  login=grace\ncommit_ts 999  login=grace"
 
@@ -88,3 +96,99 @@ def test_the_erasure_log_names_who_erased(secure, ctl):
         admin.erase("customer", key="name", actor="grace")
     (erasure,) = json.loads(ctl("erasures").splitlines()[0])["erasures"]
     assert (erasure["login"], erasure["actor"]) == ("admin", "grace")
+
+
+def test_a_backup_is_logged_but_a_status_is_not(secure, ctl, tmp_path):
+    secure.create_user("olga", roles=["operator", "reader"])
+    ctl("backup", "create", tmp_path / "all.backup", user="olga")
+    line = "Privileged call method=CopyState user=olga client=ipv4:127.0.0.1:"
+    eventually(lambda: line in secure.nodes[0].log.read_text())
+    assert "method=Status" not in secure.nodes[0].log.read_text()
+
+
+def test_refused_certificates_are_logged(secure):
+    (node,) = secure.nodes
+    for name in ("stranger", "leaver"):
+        secure.ca.issue_user(name)
+    with secure.client() as admin:
+        certificate = secure.credentials("leaver")["certificate"]
+        admin.auth.revoke_certificate(x509.serial(certificate.encode()))
+    for name in ("stranger", "leaver"):
+        secure.call(node, CLUSTER_SERVICE, "Status", user=name)
+    eventually(lambda: "user=leaver certificate=revoked client=ipv4:" in node.log.read_text())
+    assert node.log.read_text().count('user=stranger certificate="not of a user" client=') == 1
+
+
+def test_audit_lists_who_changed_retention_rules(secure, ctl):
+    secure.create_user("rita", roles=["admin"])
+    with secure.client("rita", namespace="ops") as rita:
+        rita.retention.set(max_age=timedelta(days=30))
+        rita.retention.delete()
+        rita.auth.set_user("last", [])
+    *_, created, deleted, last = (" ".join(line.split()) for line in ctl("audit").splitlines())
+    assert created.endswith("login=rita retention rule for ops/*/* keeps 30 d")
+    assert deleted.endswith("login=rita retention rule for ops/*/* deleted")
+    assert "user last" in last
+
+
+def changes_of(value, path=""):
+    """Yield the path of each part of a JSON value, with a copy in which that part is changed."""
+    match value:
+        case dict():
+            yield f"{path}/+login", value | {"login": "grace"}
+            for name, part in value.items():
+                for place, changed in changes_of(part, f"{path}/{name}"):
+                    yield place, value | {name: changed}
+        case list():
+            if len(value) > 1:
+                yield f"{path}/reversed", value[::-1]
+                yield f"{path}/repeated", [value[0]] * len(value)
+            for index, part in enumerate(value):
+                for place, changed in changes_of(part, f"{path}/{index}"):
+                    yield place, [*value[:index], changed, *value[index + 1 :]]
+        case bool() | None:
+            yield path, not value
+        case int():
+            yield path, value + 1
+        case str():
+            yield path, ("2" if value[:1] == "1" else "1") + value[1:]
+
+
+def is_accepted(text):
+    try:
+        return check_events(history_file.read(io.StringIO(text))[1]).ok
+    except history_file.HistoryFileError:
+        return False
+
+
+def test_every_hashed_field_of_a_dump_is_checked(secure, ctl):
+    metadata = dict.fromkeys(["actor", "reason", "run_id", "tool_call_id"], "text")
+    with secure.client() as admin:
+        admin.increment("dumped", "secret")
+        admin.set_attributes("dumped", {"owner": "secret"})
+        admin.erase("dumped", key="secret")
+        admin.erase("dumped", key=ATTRIBUTES_KEY)
+        with admin.begin_transaction(**metadata, caused_by=1, extra={"a": "b"}) as tx:
+            tx.put("dumped", "json", Attached({"amount": 80000}, b"attachment"))
+            tx.put("dumped", "bytes", b"raw")
+        admin.delete("dumped", "bytes")
+        admin.set_attributes("dumped", {"owner": "ada"})
+        admin.labels.set("dumped", "decided")
+    text = ctl("dump", "dumped", "--history")
+    assert is_accepted(text)
+    changes = dict(changes_of([json.loads(line) for line in text.splitlines()]))
+    assert {"/1/user", "/0/head/chain_hash"} < changes.keys()
+    accepted = {
+        re.sub(r"/\d+", "", path)
+        for path, rows in changes.items()
+        if is_accepted("\n".join(map(json.dumps, rows)))
+    }
+    # No hash covers these. A head at a later commit is shown as unchecked.
+    assert accepted == {"/+login", "/head/+login", "/head/cluster_id", "/head/commit_ts"}
+    for old, new in (
+        ('"user":', '"user":"grace","user":'),
+        ('"user":', '"login":"grace","user":'),
+        ('"user":"admin",', ""),
+        (r'"ada"(.*?})', r'"bob"\1,"trimmed":true'),
+    ):
+        assert not is_accepted(re.sub(old, new, text)), new

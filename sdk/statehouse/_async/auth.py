@@ -87,8 +87,12 @@ class AsyncAuth(AsyncGroup):
         request.user, request.verb = user, verb
         return await self._session.run(reads.model, request, AccessCheck)
 
-    async def audit_log(self) -> list[ReplayEvent]:
+    async def audit_log(self, *, with_retention: bool = False) -> list[ReplayEvent]:
         """Return the history of the access configuration.
+
+        Args:
+            with_retention: Include the changes to the retention rules of all namespaces. A rule for
+                a whole namespace also trims the rule changes that later ones have replaced.
 
         Returns:
             One event per change to a user, role or revocation, with the user who made it.
@@ -97,7 +101,9 @@ class AsyncAuth(AsyncGroup):
             PermissionDeniedError: The caller is not an admin.
         """
         self._scope.check_unpinned()
-        return await self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
+        request = access_pb2.ReplayAccessRequest(with_retention=bool(with_retention))
+        events: list[ReplayEvent] = await self._session.run(reads.items, request, "events")
+        return sorted(events, key=lambda event: event.commit_ts)
 
     async def set_role(
         self,

@@ -2565,7 +2565,7 @@ class AsyncStatehouse:
         """Return the latest commit, with the hash of all history up to it.
 
         Store it outside the cluster, and pass it to `integrity.verify_consistency` or as
-        `verified=` later to detect rewritten history.
+        `verified=` later to detect rewritten history, as long as retention has not trimmed it.
 
         Args:
             at: Return the last commit at this point instead. If that was trimmed, the result is the

@@ -88,8 +88,12 @@ class Auth(Group):
         request.user, request.verb = user, verb
         return self._session.run(reads.model, request, AccessCheck)
 
-    def audit_log(self) -> list[ReplayEvent]:
+    def audit_log(self, *, with_retention: bool = False) -> list[ReplayEvent]:
         """Return the history of the access configuration.
+
+        Args:
+            with_retention: Include the changes to the retention rules of all namespaces. A rule for
+                a whole namespace also trims the rule changes that later ones have replaced.
 
         Returns:
             One event per change to a user, role or revocation, with the user who made it.
@@ -98,7 +102,9 @@ class Auth(Group):
             PermissionDeniedError: The caller is not an admin.
         """
         self._scope.check_unpinned()
-        return self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
+        request = access_pb2.ReplayAccessRequest(with_retention=bool(with_retention))
+        events: list[ReplayEvent] = self._session.run(reads.items, request, "events")
+        return sorted(events, key=lambda event: event.commit_ts)
 
     def set_role(
         self,

@@ -11,6 +11,7 @@ from statehouse._calls import (
     history,
 )
 from statehouse._sync.group import Group
+from statehouse._verify import Link
 from statehouse._wire import requests
 from statehouse.errors import (
     InvalidRequestError,
@@ -49,8 +50,8 @@ class Integrity(Group):
     def verify_consistency(self, old: Head) -> Head:
         """Check that the current history extends an earlier head.
 
-        Fetches all events since that head and recomputes the hash chain in this process, so no node
-        has to be trusted.
+        Fetches all events since that head and recomputes the hash chain in this process. `verify`
+        checks that the earlier events and the stored values match that chain.
 
         Args:
             old: A head from `Statehouse.head`, or from an earlier call of this method.
@@ -63,6 +64,8 @@ class Integrity(Group):
                 not match.
             HistoryReplacedError: The cluster has been restored or recovered to a point before
                 `old`.
+            UnverifiableError: Retention has trimmed a commit, so the chain no longer links `old`
+                to the whole history.
 
         Example:
             ```python
@@ -76,3 +79,7 @@ class Integrity(Group):
         if not isinstance(old, Head) or len(old.chain_hash) != 32:
             raise InvalidRequestError(f"expected a Head from head(), got {old!r:.80}")
         return self._session.run(history.verify_consistency, old, self._scope.namespace)
+
+    def _links(self, address: str, through: int) -> Iterator[Link]:
+        """Yield one node's hash chain up to a commit, as recomputed in this process."""
+        return self._session.iterate(history.links, address, through)

@@ -70,6 +70,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_BEFORE_BEGINNING: ErrorMapping(errors.PointOutOfRangeError, False, _NOT_APPLIED),
     common.REASON_UPGRADE_NEEDED: ErrorMapping(errors.UpgradeNeededError, False, _NOT_APPLIED),
     common.REASON_TRIMMED: ErrorMapping(errors.TrimmedError, False, _NEVER_APPLIED),
+    common.REASON_UNVERIFIABLE: ErrorMapping(errors.UnverifiableError, False, _NOT_APPLIED),
     common.REASON_REWRITTEN: ErrorMapping(errors.HistoryRewrittenError, False, _NOT_APPLIED),
     common.REASON_NOT_AUTHENTICATED: ErrorMapping(
         errors.NotAuthenticatedError, False, _NOT_APPLIED

@@ -13,11 +13,11 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse._values.formatting import format_ts, one_line
+from statehouse._values.formatting import counted, format_ts, one_line, span
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
-from statehouse.models.events import format_author
+from statehouse.models.events import Operation, RuleChange, format_author
 
 
 @click.group()
@@ -315,16 +315,28 @@ def check(settings: Settings, user: str, verb: str, scope: str) -> None:
 
 @command()
 def audit(settings: Settings) -> None:
-    """Show the audit log of changes to access control."""
+    """Show who changed access control and retention rules."""
     settings.show_table(
         ("TIME", "COMMIT_TS", "BY", "CHANGE", "REASON"),
-        settings.client.auth.audit_log(),
+        settings.client.auth.audit_log(with_retention=True),
         lambda event: (
             format_ts(event.committed_at),
             event.commit_ts,
             "  ".join(format_author(event.metadata.actor, event.login)),
-            "; ".join(str(operation.system_change) for operation in event.operations),
+            "; ".join(map(_change_text, event.operations)),
             one_line(event.metadata.reason),
         ),
         empty="The audit log is empty.",
     )
+
+
+def _change_text(operation: Operation) -> str:
+    change = operation.system_change
+    if not isinstance(change, RuleChange):
+        return str(change or "(trimmed)")
+    kept = [counted(change.versions, "version")] if change.versions else []
+    if change.duration_us:
+        kept.append(span(change.duration_us / 1e6))
+    policy = "deleted" if change.deleted else f"keeps {' and '.join(kept) or 'everything'}"
+    scope = f"{operation.namespace}/{change.agent_prefix}*/{change.key_prefix}*"
+    return one_line(f"retention rule for {scope} {policy}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +22,7 @@ from statehouse_platform.files import allow_rename, sync, sync_directory
 
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
+from statehouse._verify import body_of
 from statehouse.cli import dump_file, history_file, output
 from statehouse.cli.dump_file import Commit, Dump, Entry
 from statehouse.cli.settings import (
@@ -34,6 +35,7 @@ from statehouse.cli.settings import (
     reason_option,
 )
 from statehouse.models.diff import same
+from statehouse.models.events import ReplayEvent
 from statehouse.models.ownership import GenericOperation
 from statehouse.models.state import Snapshot, value_to_dict
 
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
 # Well below the transaction limits, so that a batch with one large value still fits.
 BATCH_KEYS_MAX = 256
 BATCH_BYTES_MAX = 1024 * 1024
+
+_AGENTS_NAMED_MAX = 3
 
 
 @click.command()
@@ -83,7 +87,13 @@ def dump(
         with _open_output(target) as file:
             head = client.head(at, agent_id=agent)
             events = client.replay(agent, end_ts=head.commit_ts, with_proof=True)
-            count = history_file.write(file, settings.namespace, agent, head, events)
+            count = history_file.write(
+                file,
+                settings.namespace,
+                agent,
+                head,
+                _warning_of_other_agents(events, settings.namespace, agent),
+            )
             if target and not count:
                 settings.require_agent(agent)
         output.note(f"{count} events of {agent} up to commit_ts {head.commit_ts}")
@@ -99,6 +109,24 @@ def dump(
         f"{counted(len(snapshot.records), 'key')} of {agent} "
         f"at commit_ts {snapshot.commit_ts}{destination}"
     )
+
+
+def _warning_of_other_agents(
+    events: Iterable[ReplayEvent], namespace: str, agent: str
+) -> Iterator[ReplayEvent]:
+    """Pass the events on, and then warn if their proofs give away the names of other agents."""
+    others: set[tuple[str, str]] = set()
+    for event in events:
+        if event.proof is not None:
+            others |= body_of(event.proof.body).agents() - {(namespace, agent)}
+        yield event
+    if others:
+        examples = ", ".join("/".join(names) for names in sorted(others)[:_AGENTS_NAMED_MAX])
+        output.note(
+            f"Warning: the proofs name {counted(len(others), 'other agent')}, such as {examples},"
+            " and the keys that these commits read or wrote there. Whoever gets the file can"
+            " decode those names."
+        )
 
 
 @contextmanager

@@ -28,6 +28,24 @@ from statehouse.models.state import bytes_of
 KIND = "statehouse history"
 FORMAT = 3
 
+_EVENT_FIELDS = frozenset(
+    [
+        "body",
+        "commit_ts",
+        "committed_at",
+        "hash",
+        "metadata",
+        "operations",
+        "previous_hash",
+        "txn_id",
+        "user",
+    ]
+)
+_OPERATION_FIELDS = frozenset(
+    ["action", "agent_id", "erased", "namespace", "salt", "trimmed", "version"]
+)
+_WRITE_FIELDS = frozenset(["attachment", "deleted", "key", "stored", "value", "value_base64"])
+
 
 class HistoryFileError(ValueError):
     """The file is not valid `dump --history` output."""
@@ -73,10 +91,10 @@ def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
         )
     try:
         head = header["head"]
-        position = (head["commit_ts"], head["chain_hash"])
+        position = (_field(head, "commit_ts", int), bytes.fromhex(head["chain_hash"]).hex())
         namespace, agent_id = (_field(header, name, str) for name in ("namespace", "agent_id"))
         return Header(namespace, agent_id, *position), _events(file, header)
-    except (KeyError, TypeError) as error:
+    except (KeyError, TypeError, ValueError) as error:
         raise HistoryFileError(f"line 1 is not a valid header: {error!r}") from None
 
 
@@ -99,6 +117,7 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
             event = _event_from_dict(row, header)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise HistoryFileError(f"line {number} is not a valid event: {error!r}") from None
+        _check_against_header(number, event, header)
         for operation in event.operations:
             agent_ids.add(operation.agent_id)
             if isinstance(operation.system_change, ForkChange):
@@ -108,6 +127,18 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
         yield event
         count += 1
     raise HistoryFileError(f"the file is truncated after {count} events")
+
+
+def _check_against_header(number: int, event: ReplayEvent, header: dict[str, Any]) -> None:
+    head = header["head"]
+    if any(operation.namespace != header["namespace"] for operation in event.operations):
+        raise HistoryFileError(f"line {number} is not of the namespace that line 1 names")
+    if event.commit_ts > head["commit_ts"]:
+        raise HistoryFileError(f"line {number} is later than the head in line 1")
+    if event.commit_ts == head["commit_ts"]:
+        own = Head(event.commit_ts, event.hash, event.committed_at).to_dict()
+        if any(head.get(name) != own[name] for name in ("chain_hash", "committed_at")):
+            raise HistoryFileError(f"line {number} does not match the head in line 1")
 
 
 def _unrelated_agents(agent_id: str, agent_ids: set[str], parents: dict[str, str]) -> list[str]:
@@ -124,12 +155,20 @@ def _write_line(file: IO[str], row: dict[str, Any]) -> None:
 
 def _parse(number: int, line: str) -> dict[str, Any]:
     try:
-        row = json.loads(line)
+        row = json.loads(line, object_pairs_hook=_without_duplicates)
     except (ValueError, RecursionError) as error:
         raise HistoryFileError(f"line {number} is not JSON: {error}") from None
     if not isinstance(row, dict):
         raise HistoryFileError(f"line {number} is not a JSON object")
     return row
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Reject a repeated name: a person would read its first value, and the check its last."""
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("an object has the same name twice")
+    return fields
 
 
 # -- Event encoding and decoding
@@ -156,7 +195,7 @@ def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) 
     if (
         operation.system_change is None
         and not operation.deleted
-        and not operation.erased
+        and not (operation.erased or operation.trimmed)
         and stored != bytes_of(operation.value)
     ):
         fields["stored"] = _base64(stored or b"")
@@ -168,6 +207,7 @@ def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) 
 
 
 def _event_from_dict(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent:
+    _reject_unknown_fields(row, _EVENT_FIELDS)
     metadata = dict(row["metadata"])
     metadata["caused_by"] = tuple(metadata.get("caused_by", ()))
     operations = [_operation_from_dict(operation) for operation in row["operations"]]
@@ -181,6 +221,7 @@ def _event_from_dict(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent
         committed_at=datetime.fromisoformat(committed_at) if committed_at else None,
         metadata=Metadata(**metadata),
         hash=bytes.fromhex(row["hash"]),
+        user=row.get("user", ""),
         proof=Proof(
             bytes.fromhex(row["previous_hash"]),
             _bytes(row["body"]),
@@ -194,26 +235,34 @@ def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     """Decode an operation, and return it with the stored bytes of its value."""
     scope = {name: _field(row, name, str) for name in ("namespace", "agent_id")}
     version = _field(row, "version", int)
-    if "system_change" in row:
-        fields = dict(row["system_change"])
-        system_change = CHANGE_TYPES[fields.pop("kind")](**fields)
-        scope |= {name: bool(row.get(name)) for name in ("erased", "trimmed")}
-        return Operation("", None, version, system_change=system_change, **scope), None
-    key, raw, erased = _field(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
-    if row["value"] is not None and (raw is not None or row["deleted"] or erased):
-        raise ValueError(f"{key!r} has a value but is also binary, deleted or erased")
-    if erased:
-        return Operation(key, None, version, erased=True, **scope), None
-    value = row["value"] if raw is None else _bytes(raw)
+    scope |= {name: bool(row.get(name)) for name in ("erased", "trimmed")}
     scope["action"] = row.get("action", "")
+    if "system_change" in row:
+        _reject_unknown_fields(row, _OPERATION_FIELDS | {"system_change"})
+        fields = dict(row["system_change"])
+        if fields.get("attributes") == []:
+            fields["attributes"] = ()
+        system_change = CHANGE_TYPES[fields.pop("kind")](**fields)
+        return Operation("", None, version, system_change=system_change, **scope), None
+    _reject_unknown_fields(row, _OPERATION_FIELDS | _WRITE_FIELDS)
+    key, raw = _field(row, "key", str), row.get("value_base64")
+    is_absent = bool(_field(row, "deleted", bool) or scope["erased"] or scope["trimmed"])
+    if sum([row["value"] is not None, raw is not None, is_absent]) > 1:
+        raise ValueError(f"{key!r} has a value but is also binary, deleted or erased")
+    value = row["value"] if raw is None else _bytes(raw)
     operation = Operation(key, value, version, row["deleted"], **scope)
-    if operation.deleted:
+    if is_absent:
         return operation, None
     operation.attachment = _bytes(row.get("attachment", ""))
     stored = _bytes(row["stored"]) if "stored" in row else bytes_of(value)
     if "stored" in row and not same(json.loads(stored), value):
         raise ValueError(f"the value of {operation.key!r} does not match its stored bytes")
     return operation, stored
+
+
+def _reject_unknown_fields(row: dict[str, Any], known: frozenset[str]) -> None:
+    if unknown := row.keys() - known:
+        raise ValueError(f"no hash covers the field {min(unknown)!r:.40}")
 
 
 def _field(row: dict[str, Any], name: str, kind: type) -> Any:

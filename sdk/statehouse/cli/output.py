@@ -76,9 +76,11 @@ def live_line() -> Iterator[Callable[[str], None]]:
         if is_terminal:
             click.echo(f"\r{text:<70}", err=True, nl=False)
 
-    yield show
-    if is_drawn:
-        click.echo(err=True)
+    try:
+        yield show
+    finally:
+        if is_drawn:
+            click.echo(err=True)
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:

@@ -90,8 +90,8 @@ class KeyBlame(Model):
 class Head(Model):
     """A checkpoint of the hash chain.
 
-    Save one, and `integrity.verify_consistency` can later prove that the history before it is
-    unchanged.
+    Save one, and `integrity.verify_consistency` can later check that the history continues from
+    it. It proves nothing across commits that retention has trimmed.
 
     Attributes:
         commit_ts: The latest commit when the head was taken.
@@ -117,7 +117,8 @@ class ReadOptions(TypedDict, total=False):
     """Allow any node to respond. Needs no quorum, but may miss recent commits."""
     verified: bool | Head
     """Check the data against the hash chain, and raise HistoryRewrittenError if it differs. With a
-    `Head`, also check that history contains that commit."""
+    `Head`, also check that history contains that commit, and raise UnverifiableError if trimmed
+    commits lie between it and the data."""
     preview_bytes: int | None
     """Return each value longer than this many bytes as a truncated `Preview`."""
 

@@ -220,8 +220,11 @@ class ReplayAccessRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    WITH_RETENTION_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.Consistency.ValueType
+    with_retention: _builtins.bool
+    """Then also stream the changes to the retention rules, one namespace after another."""
     at_least: _builtins.int
     @_builtins.property
     def start(self) -> _common_pb2.Point:
@@ -235,11 +238,12 @@ class ReplayAccessRequest(_message.Message):
         start: _common_pb2.Point | None = ...,
         end: _common_pb2.Point | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
+        with_retention: _builtins.bool = ...,
         at_least: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least", "consistency", b"consistency", "end", b"end", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least", "consistency", b"consistency", "end", b"end", "start", b"start", "with_retention", b"with_retention"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

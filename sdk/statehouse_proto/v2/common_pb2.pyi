@@ -122,6 +122,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """Nothing was written. The idempotency key has committed, but its results no longer exist."""
     REASON_UPLOAD_CLOSED: _Reason.ValueType  # 37
     """This attempt wrote nothing. The upload was idle for too long, or an erasure closed it."""
+    REASON_UNVERIFIABLE: _Reason.ValueType  # 38
+    """Trimmed events lie between the client's known commit and the data; see Verified.require_link."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
 
@@ -189,6 +191,8 @@ REASON_ALREADY_COMMITTED: Reason.ValueType  # 36
 """Nothing was written. The idempotency key has committed, but its results no longer exist."""
 REASON_UPLOAD_CLOSED: Reason.ValueType  # 37
 """This attempt wrote nothing. The upload was idle for too long, or an erasure closed it."""
+REASON_UNVERIFIABLE: Reason.ValueType  # 38
+"""Trimmed events lie between the client's known commit and the data; see Verified.require_link."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -337,18 +341,24 @@ class Verified(_message.Message):
 
     COMMIT_TS_FIELD_NUMBER: _builtins.int
     CHAIN_HASH_FIELD_NUMBER: _builtins.int
+    REQUIRE_LINK_FIELD_NUMBER: _builtins.int
     commit_ts: _builtins.int
     """A commit and its hash, known to the client, that the node's history must contain. 0: none."""
     chain_hash: _builtins.bytes
+    require_link: _builtins.bool
+    """Fail with UNVERIFIABLE if trimmed events lie between that commit and the data. Without this,
+    the commit only shows that the history was not rolled back.
+    """
     def __init__(
         self,
         *,
         commit_ts: _builtins.int = ...,
         chain_hash: _builtins.bytes = ...,
+        require_link: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_hash", b"chain_hash", "commit_ts", b"commit_ts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_hash", b"chain_hash", "commit_ts", b"commit_ts", "require_link", b"require_link"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

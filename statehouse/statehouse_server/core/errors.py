@@ -49,6 +49,7 @@ class Reason(IntEnum):
     IDEMPOTENCY_KEY_REUSED = 35
     ALREADY_COMMITTED = 36
     UPLOAD_CLOSED = 37
+    UNVERIFIABLE = 38
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,12 +110,14 @@ class Handlers:
             self._record_delivery(client, payload)
             try:
                 if forwarder and (member := forwarder.target(spec, payload, context)):
+                    _log_if_privileged(spec, caller, context, forwarded_to=member.name)
                     return await forwarder.unary(member, spec, payload, context, caller)
                 request, payload = decoded(method.request, payload), b""
                 name_call(method.name, request, caller.user)
                 spec.admit(caller, request)
                 if caller.is_restricted:
                     await spec.authorize(caller, request)
+                _log_if_privileged(spec, caller, context)
                 async with asyncio.timeout(_time_left_s(context)):
                     extra_args = (client,) * spec.pass_connection + (caller,) * spec.pass_caller
                     pending = spec.handler(request, *extra_args)
@@ -185,6 +187,7 @@ class Handlers:
             deadline = asyncio.timeout(context.time_remaining())
             try:
                 if forwarder and (member := forwarder.target(spec, payload, context)):
+                    _log_if_privileged(spec, caller, context, forwarded_to=member.name)
                     await forwarder.stream(member, spec, payload, context, caller)
                     return
                 request, payload = decoded(method.request, payload), b""
@@ -192,6 +195,7 @@ class Handlers:
                 spec.admit(caller, request)
                 if caller.is_restricted:
                     await spec.authorize(caller, request)
+                _log_if_privileged(spec, caller, context)
                 extra_args = (caller,) if spec.pass_caller else ()
                 is_watch = getattr(request, "follow", False)
                 watch_quota = caller.watching() if is_watch else nullcontext()
@@ -262,6 +266,26 @@ class Handlers:
                 return await handle(caller)
         await self._delay(failure, _UNADMITTED_DELAYED_MAX)
         return await abort_call(context, failure, spec.error_prefix)
+
+
+def _log_if_privileged(spec: MethodSpec, caller: Caller, context: Context, **fields: str) -> None:
+    """Log a privileged call before it has any effect.
+
+    A node that forwards the call logs it too, because only that node knows the client's address.
+    """
+    if not spec.is_privileged:
+        return
+    try:
+        caller.check(spec.requires(spec.method.request()))
+    except RequestError:
+        return  # That was logged as a denial, at a bounded rate. The serving node decides.
+    _log.info(
+        "Privileged call",
+        method=spec.method.name,
+        user=caller.user,
+        client=context.peer(),
+        **fields,
+    )
 
 
 def _with_metrics(counts: MethodCounts, handle: Serve) -> Serve:

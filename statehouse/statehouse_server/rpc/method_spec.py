@@ -4,12 +4,13 @@ Each path checks a call in the same order: quota, validation, permission.
 """
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
 from statehouse_proto.services import Method
 from statehouse_proto.v2 import common_pb2
 
+from statehouse_server.core.access import ADMIN, OPERATE
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.requirements import RequirementsOf
@@ -50,6 +51,12 @@ class MethodSpec:
     """The single response may be megabytes, so it counts against the response budget."""
     rows: Callable[..., Any] | None = None
     """Evaluates a range read on a view, so that the exchange can serve a short one."""
+    is_privileged: bool = field(init=False)
+    """Whether the method is for operators, or only for admins. The node logs each such call."""
+
+    def __post_init__(self) -> None:
+        verbs = {requirement.verb for requirement in self.requires(self.method.request())}
+        object.__setattr__(self, "is_privileged", OPERATE in verbs or verbs == {ADMIN})
 
     def admit(self, caller: Caller, request: Any) -> None:
         """Charge a call to its caller's quota, and validate it. Raises RequestError."""

@@ -109,3 +109,15 @@ def test_label_can_be_used_as_a_point(ctl, ts, sample_data):
 def test_label_list_without_labels(ctl):
     assert ctl("label", "list", "a").out == "Agent 'a' has no labels.\n"
     assert json.loads(ctl("label", "list", "a", "-o", "json").out) == []
+
+
+@pytest.mark.parametrize(
+    "command", ["get a k --at", "blame a --at", "explain a k --at", "replay a --until", "diff a"]
+)
+def test_a_printed_time_names_the_commit_that_it_just_misses(ctl, client, command):
+    commit_ts = client.put("a", "k", 1)
+    printed = ctl("history", "a", "k").lines[0].split("  ")[2]
+    assert f"{printed} is just before commit_ts {commit_ts}," in ctl(*command.split(), printed).err
+    exact = client.head(commit_ts).committed_at.isoformat()
+    assert "just before" not in ctl(*command.split(), exact).err
+    assert "just before" not in ctl("keys", "another", "--at", printed).err

@@ -49,13 +49,13 @@ EVENTS = [
 
 def _encode(events):
     file = io.StringIO()
-    history_file.write(file, "default", "a", Head(5, b"\x03" * 32), events)
+    history_file.write(file, "default", "a", Head(6, b"\x03" * 32), events)
     return file.getvalue()
 
 
 def test_round_trip():
     header, events = history_file.read(io.StringIO(_encode(EVENTS)))
-    assert header == ("default", "a", 5, "03" * 32)
+    assert header == ("default", "a", 6, "03" * 32)
     assert list(events) == EVENTS
 
 
@@ -134,3 +134,13 @@ def test_hash_mismatch_names_the_commit(ctl, tmp_path):
 def test_events_without_proofs_are_not_written():
     with pytest.raises(ValueError, match="without its proof"):
         _encode([replace(EVENTS[0], proof=None)])
+
+
+@pytest.mark.parametrize("use", ["put", "get", "list_keys"])
+def test_dump_warns_if_its_proofs_name_other_agents(ctl, client, use):
+    arguments = {"put": ["bob", True], "get": ["bob"], "list_keys": []}[use]
+    with client.begin_transaction() as tx:
+        getattr(tx, use)("arrears", *arguments)
+        tx.put("loan", "status", "booked")
+    warning = f"the proofs name 1 other agent, such as {client.namespace}/arrears"
+    assert warning in ctl("dump", "loan", "--history").err

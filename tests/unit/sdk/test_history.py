@@ -13,6 +13,7 @@ from statehouse.errors import (
     HistoryRewrittenError,
     PointOutOfRangeError,
     UnavailableError,
+    UnverifiableError,
 )
 from statehouse.models.events import Progress
 from statehouse.models.history import Head
@@ -305,6 +306,20 @@ class TestVerifyConsistency:
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError):
             verify_consistency(session, Head(2, b"\x05" * 32))
+
+    @pytest.mark.parametrize("first", [2, 3])
+    def test_a_trimmed_range_at_or_after_the_head_breaks_the_proof(self, first):
+        hashes = {"previous_hash": CHAIN_EVENTS[first - 2].hash, "hash": CHAIN_EVENTS[3].hash}
+        trimmed = state.Event(commit_ts=4, trimmed_from=first, **hashes)
+        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(trimmed, *CHAIN_EVENTS[4:])])
+        with pytest.raises(UnverifiableError, match="--witness"):
+            verify_consistency(session, OLD_HEAD)
+
+    def test_trimmed_values_leave_the_proof_intact(self):
+        latest = at(2)
+        latest.has_trimmed = True
+        session = ScriptedSession(Resolve=[latest], Replay=[messages(*CHAIN_EVENTS[:2])])
+        assert verify_consistency(session, OLD_HEAD).commit_ts == 2
 
     def test_shorter_history_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])

@@ -156,13 +156,18 @@ class AccessController:
     async def _certificate_caller(self, context: Context) -> Caller:
         owner = self.owners.owner(context)
         if not owner:
+            self.denials.record(certificate="missing, or without a user", client=context.peer())
             problem = "the call has no token, and " if self._clients == BOTH else ""
             raise RequestError(
                 Reason.NOT_AUTHENTICATED,
                 f"{problem}the client certificate does not identify a user: it needs the URI "
                 "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
             )
-        user = user_of(owner, header_of(context, FOR_USER))
+        try:
+            user = user_of(owner, header_of(context, FOR_USER))
+        except RequestError:
+            self.denials.record(user=owner, certificate="not of a node", client=context.peer())
+            raise
         caller = (
             KnownCaller(self, context, user)
             if user == owner

@@ -53,7 +53,8 @@ def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Ag
     """The verification to run for each agent, if the request asks for a verified read."""
     if not request.HasField("verified"):
         return {}
-    known_commit = request.verified.commit_ts, request.verified.chain_hash
+    verified = request.verified
+    known_commit = verified.commit_ts, verified.chain_hash, verified.require_link
     return {
         agent: partial(view.verify_agent, *agent, keys, *known_commit)
         for agent, keys in _keys_by_agent(request, queries).items()

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from statehouse_proto.v2 import access_pb2, state_pb2
 
-from statehouse_server.core import access, limits
+from statehouse_server.core import access, limits, system_records
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S
@@ -75,12 +75,15 @@ class Replays:
     async def replay_access(
         self, request: access_pb2.ReplayAccessRequest
     ) -> AsyncGenerator[bytes, None]:
-        """Like `replay`, for the audit log of changes to users and roles."""
+        """Like `replay`, for the audit log of changes to users, roles and retention rules."""
         async with self._reads.view(request, request.start, request.end) as view:
             start, end = point_resolution.commit_range(request, view)
-            scope = EventScope(access.NAMESPACE, access.AGENT)
-            async for message in self._stream_range(scope, view, start, end, 0):
-                yield message
+            scopes = [EventScope(access.NAMESPACE, access.AGENT)]
+            if request.with_retention:
+                scopes += [EventScope(name, system_records.RULES) for name in view.namespaces()]
+            for scope in scopes:
+                async for message in self._stream_range(scope, view, start, end, 0):
+                    yield message
 
     async def _wait_for_agent(
         self, request: state_pb2.ReplayRequest, scope: EventScope, stale: bool

@@ -18,7 +18,6 @@ from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
-    is_compacted_range,
     is_trimmed,
     watermark_of,
 )
@@ -44,6 +43,7 @@ from statehouse_server.storage.integrity.generation_check import (
     GenerationCheck,
     WrongGenerationError,
 )
+from statehouse_server.storage.integrity.head_links import require_link
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
 from statehouse_server.storage.integrity.verification import Verification, is_indexed
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
@@ -71,6 +71,8 @@ class KnownCommit(NamedTuple):
 
     commit_ts: int = 0
     chain_hash: bytes = b""
+    require_link: bool = False
+    """Whether it must vouch for the data, instead of only ruling out a rollback."""
 
 
 class ReadVerifier:
@@ -109,6 +111,8 @@ class ReadVerifier:
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last, reads=None)
+        if known.commit_ts and known.require_link:
+            require_link(self._rows, known.commit_ts, self._commits_read(agent, segments, keys))
         generations, verified = generations_of(segments), self._verified
         if (large := verified.large(agent, generations)) is not None:
             self._admit(large)
@@ -135,6 +139,19 @@ class ReadVerifier:
                     raise self._found(agent[1], row.bad_commit_ts, row.fault)
                 yield None
         verified.remember(generations)
+
+    def _commits_read(
+        self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
+    ) -> list[int]:
+        """Returns the commits that last wrote these keys, or else the agent's first and last."""
+        rows = [self._rows.get(Table.LATEST, latest_key(*agent, key)) for key in keys]
+        commits = [0 if row is None else codec.decode_latest(row)[1] for row in rows]
+        since = segments[0].since if segments else 0
+        if commits and all(since < commit_ts <= self._last for commit_ts in commits):
+            return commits
+        oldest = islice(self._events.of_agent(segments, 1, self._last), 1)
+        newest = islice(self._events.of_agent(segments, 1, self._last, newest_first=True), 1)
+        return [*oldest, *newest]
 
     def _admit(self, agent: LargeAgent) -> None:
         """Lets this view read a large agent, unless its check has failed."""
@@ -249,7 +266,8 @@ class ReadVerifier:
             fault = f"history ends at commit_ts {self._last}, but the client has seen {commit_ts}"
             raise _rewritten(agent_id, self._last + 1, fault)
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if (row is None or is_compacted_range(row)) and self._is_compacted(commit_ts):
+        # Of a trimmed range, only the last commit still has a row, which has its hash.
+        if row is None and self._is_compacted(commit_ts):
             return
         if row is None or row[:HASH_BYTES] != known.chain_hash:
             raise _rewritten(

@@ -135,7 +135,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             also in subgraphs, as if its runs had passed that as `user_id`. The ids are stored
             without `serde`, and so are not encrypted.
         head_file: Save the latest commit in this file, and reject a cluster that was rolled back
-            to before it.
+            to before it. It does not detect other changes to the history.
         erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
             history what they delete. Erasing a thread also erases its copies.
         cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Every
