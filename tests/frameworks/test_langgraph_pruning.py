@@ -172,7 +172,7 @@ def test_a_fork_from_a_step_of_a_pruned_thread_is_listed_and_found(statehouse, e
     assert thread.loaded(name="fork") == thread.texts
     assert statehouse.get_attributes("fork")["user_id"] == ["ada"]
     listed = {item.thread_id for item in conversations.find_threads(statehouse)}
-    pages = statehouse.find_agents_with_text("parcel")
+    pages = statehouse.tooling.find_agents_with_text("parcel")
     assert listed == {agent.agent_id for page in pages for agent in page.agents} == {"t", "fork"}
 
 
