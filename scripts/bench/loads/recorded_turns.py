@@ -107,7 +107,8 @@ class _Recorder:
 async def _record(endpoint: dict[str, Any], turns: int) -> list[_Turn]:
     """Record the writing of a customer's profile, and then that many turns."""
     recorder = _Recorder()
-    async with backend(endpoint) as persistence:
+    # The client that replays a read decides whether a follower may serve it.
+    async with backend(endpoint | {"follower_reads": False}) as persistence:
         agents = SupportAgents(persistence, 1)
         await agents.write_faq()
         await recorder.record(agents.write_profiles, agents)

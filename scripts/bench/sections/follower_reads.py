@@ -25,16 +25,20 @@ def _cpu_time(run: Run) -> Iterator[Row]:
     """Both settings continue the same conversations on one cluster, by the same number of turns."""
     cluster = start_statehouse(run)
     conversations, turns = (4, 2) if run.quick else (CONVERSATIONS, TURNS_PER_SUMMARY)
-    measured_turns = run.rounds * len(SETTINGS) * turns
+    needed_turns = run.rounds * len(SETTINGS) * (1 + turns)
     log("recording a conversation")
-    recorded = PREPARED_TURNS_MAX + measured_turns
-    load = Load(workers.start(run), recorded_turns, cluster.endpoint(), conversations, recorded)
+    recorded = PREPARED_TURNS_MAX + needed_turns
+    # A node verifies a thread when it first reads it, which the followers then do while it fills.
+    endpoint = cluster.endpoint() | {"follower_reads": True}
+    load = Load(workers.start(run), recorded_turns, endpoint, conversations, recorded)
     log("filling the threads")
-    load.call("prepare", measured_turns)
+    load.call("prepare", needed_turns)
     clocks = [cpu_clock([pid]) for pid in cluster.pids]
 
     def sample(setting: str) -> dict[str, float]:
         log(setting.lower())
+        # A turn that is not measured opens the connections, and warms the readers' caches.
+        load.call("take_turns", 1, SETTINGS[setting])
         before_s = [clock() for clock in clocks]
         load.call("take_turns", turns, SETTINGS[setting])
         nodes_ms = [
