@@ -28,7 +28,7 @@ from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-GUIDE_SECTION = "TLS and authentication"
+GUIDE_SECTION = "TLS encryption and authentication"
 RECONNECTING_CLIENTS = 400
 
 
