@@ -358,6 +358,7 @@ class Scenario:
     def kill_leader(self, thread):
         """Kill the leader at about the time of a commit, among turns that overlap a prune."""
         self.client.put("session", "renewed", True)  # A jump of the clock has expired it.
+        eventually(lambda: all(report.serving for report in self.cluster.reports()))
         leader = eventually(self.cluster.leader)
         killer = threading.Timer(self.rng.uniform(0, 0.01), self.cluster.kill, [leader])
         transactions_left = count(self.rng.randrange(2), -1)
@@ -369,7 +370,7 @@ class Scenario:
         with self.before_transactions(count_down):
             self.turns_beside_a_prune(thread)
         killer.join()
-        self.cluster.restart(leader, timeout=TIMEOUT_S)
+        self.cluster.spawn(leader)
 
     @contextmanager
     def before_transactions(self, hook):

@@ -11,6 +11,8 @@ from tests.helpers.waiting import eventually
 
 _JUMP_NS = 2 * 24 * 60 * 60 * 10**9
 _JUMP_INTERVAL_S = 3
+_PREVIEW_INTERVAL_S = 0.3
+"""A preview scans the history, and would slow down the pass that it waits for."""
 
 # The daemon's entry point. All nodes read their offset from one file.
 _SHIFTED_DAEMON_SCRIPT = """
@@ -48,6 +50,7 @@ class ShiftedCluster(LocalCluster):
                 self._jump()
                 client.put("clock", str(self._offset_ns), None)
                 next_jump_s = time.monotonic() + _JUMP_INTERVAL_S
+            time.sleep(_PREVIEW_INTERVAL_S)
             return not client.retention.preview(versions=1).versions
 
         eventually(is_trimmed, description="the end of a retention pass")
