@@ -83,6 +83,32 @@ def test_a_customer_without_memories_is_forgotten_in_other_layouts(client, name)
     assert forget(client, **U1 | {"memories": [name]}).problems == ()
 
 
+@pytest.mark.parametrize("namespace", [("memories",), ("memories", "u10")], ids="/".join)
+def test_a_namespace_without_the_customers_id_is_only_proposed(client, capsys, namespace):
+    say(client, "t", EMAIL, user_id="u1")
+    remember(client, ("memories", "u10"), "stays")
+    name = "/".join(namespace)
+    with pytest.raises(ForgetIncompleteError) as raised:
+        forget(client, **U1 | {"memories": [namespace]})
+    assert names(raised.value.report.proposed) == [name]
+    for customer in ("user_id=u1", "account=7", "--tag=u1"):
+        assert run(["forget", customer, "--memories", name, *CONFIRMED]) == 1
+        assert "1 item(s) may be other customers'" in capsys.readouterr().out
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 1)
+
+
+@pytest.mark.parametrize("has_memory", [False, True])
+def test_a_namespace_that_spells_the_id_differently_is_erased_once_accepted(client, has_memory):
+    remember(client, ("memories", "user-u2"), "stays")
+    if has_memory:
+        remember(client, ("memories", "user-u1"), EMAIL)
+    own = ["memories/user-u1"]
+    for accepted in (own, own, []):
+        report = forget(client, **U1 | {"memories": own}, erase=accepted)
+        assert names(report.erased) == (own if has_memory else [])
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 1)
+
+
 def test_a_missing_memory_does_not_count_those_of_all_customers(client, monkeypatch):
     remember(client, ("memories", "u2"), "stays")
     erase, scopes = AsyncStatehouse.erase, set()

@@ -49,7 +49,8 @@ async def forget(
         tags: Tags that the threads must all have.
         memories: Namespaces of the LangGraph store to erase with all below them, or single items.
             Each is a tuple of labels, as in `[("memories", "u217")]`, or a name with a slash from
-            a report. Prefer tuples, in which an id needs no escaping.
+            a report. Prefer tuples, in which an id needs no escaping. With `metadata` or `tags`, a
+            namespace is only proposed unless one of its labels is the customer's id.
         check: Texts that must no longer occur, such as an email address. All history is searched
             for them, and what has them is proposed. They are not stored.
         erase: The names of the proposals to erase.
@@ -129,7 +130,7 @@ def _conditions(metadata: Mapping[str, object]) -> tuple[str, ...]:
 def _memory_name(memory: tuple[str, ...] | str) -> str:
     if not isinstance(memory, str):
         return store_layout.namespace_name(_strings(memory, "a memory's labels"))
-    # Taken as two names, `memories=("memories", "u217")` would erase every customer's memories.
+    # Taken as two names, `memories=("memories", "u217")` would name every customer's memories.
     if "/" not in memory:
         raise _invalid('memories must be a list of tuples, such as [("memories", "u217")]')
     return memory

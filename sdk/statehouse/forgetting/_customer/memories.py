@@ -56,7 +56,7 @@ async def resolve_name(client: AsyncStatehouse, name: str) -> list[Item]:
         address = Address(agent_id, key=key)
         if await _ever_existed(client, address):
             if items:
-                why = "it has the same name as a selected namespace"
+                why = "it has the same name as a namespace that you named"
                 items.append(Item("memory", address, why=why, state="proposed"))
             else:
                 items.append(Item("memory", address, state="selected"))

@@ -142,14 +142,17 @@ class Planner:
                 self._new_proposals.append(item)
 
         self._progress("Finding memories")
-        await self._propose_customers_memories(selected)
+        await self._propose_customers_memories(found)
         for number, item in enumerate(selected, start=1):
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
 
     async def _named_memories(self, name: str) -> list[Item]:
-        """Return what a name stands for. A missing one never saves a customer's threads."""
+        """Return what a name stands for. If it is missing, the threads are still to be erased."""
         if items := await memories.resolve_name(self._client, name):
+            labels = store_layout.parse_namespace(name)
+            if self._request.filter and self._request.customer_ids.isdisjoint(labels):
+                return await self._with_namespace_proposed(items)
             return items
         if not self._request.filter:
             raise NotFoundError(
@@ -163,12 +166,32 @@ class Planner:
             )
         return []
 
+    async def _with_namespace_proposed(self, items: list[Item]) -> list[Item]:
+        """Make a namespace without the customer's id a proposal, or leave it out if it is empty.
+
+        It may be everyone's, as `memories` is. But it cannot be rejected, because LangGraph allows
+        no period in a label, so `memories/ada@example_com` may be that of `ada@example.com`.
+        """
+        result = []
+        for item in items:
+            if not item.is_memory_namespace:
+                result.append(item)
+            elif count := _key_count(await self._dry_run(item)):
+                why = (
+                    f"no label of this namespace is the customer's id, so its {count:,} item(s)"
+                    " may be other customers'"
+                )
+                result.append(replace(item, state="proposed", why=why))
+        return result
+
     async def _may_be_mistyped(self, now: datetime) -> bool:
         """Return whether a filter that matches nothing may have missed the customer's threads.
 
-        It has not if it names a user who has no threads at all. But `userid=u1` names no user. And
-        if u1 has threads, then `user_id=u1 plan=fre` has missed them, and so has
-        `user_id=u7 --memories memories/u1`.
+        Matching nothing is correct only for a user who has no threads at all. These are suspect:
+
+        - `userid=u1`, which names no user.
+        - `user_id=u1 plan=fre`, if u1 has threads.
+        - `user_id=u7 --memories memories/u1`, if u1 has threads.
         """
         users = user_conditions(self._request.filter)
         if not users:
@@ -192,7 +215,7 @@ class Planner:
         item = replace(
             item,
             forks=tuple(fork.agent for fork in dry_run.forks),
-            key_count=dry_run.key_count + sum(fork.key_count for fork in dry_run.forks),
+            key_count=_key_count(dry_run),
         )
         why_shared = await self._why_shared(item, dry_run)
         if why_shared and item.name in self._request.keep:
@@ -272,11 +295,11 @@ class Planner:
     def _propose(self, kind: ItemKind, address: Address, *, why: str, group: str = "") -> None:
         self._new_proposals.append(Item(kind, address, why=why, group=group, state="proposed"))
 
-    async def _propose_customers_memories(self, selected: list[Item]) -> None:
+    async def _propose_customers_memories(self, named: list[Item]) -> None:
         """Propose the memories that have the customer's id in their name, or from their run."""
         customer_ids = self._request.customer_ids
         for own in await memories.named_after(self._client, customer_ids):
-            _reject_parent_namespace(own, selected)
+            _reject_parent_namespace(own, named)
             for address in await memories.memories_at(self._client, own):
                 why = "its name has the customer's id"
                 self._propose("memory", address, why=why, group=own.name)
@@ -461,17 +484,21 @@ class Planner:
         return dry_run
 
 
-def _reject_parent_namespace(own: Address, selected: list[Item]) -> None:
+def _reject_parent_namespace(own: Address, named: list[Item]) -> None:
     """Raise InvalidRequestError if the request names a namespace above the customer's own.
 
     If `memories/u1` exists, then `memories` most likely has a namespace for every customer.
     """
-    for item in selected:
+    for item in named:
         if item.kind == "memory" and item.address != own and item.address.contains(own):
             raise InvalidRequestError(
                 f"{item.name} may hold other customers' memories, so nothing was erased;"
                 f" choose {own.name}"
             )
+
+
+def _key_count(dry_run: ErasureStatus) -> int:
+    return dry_run.key_count + sum(fork.key_count for fork in dry_run.forks)
 
 
 def _is_selected_container(item: Item) -> bool:

@@ -14,7 +14,8 @@ memories that the operator names. What is merely likely is *proposed*: memories 
 id in their name, what the selected threads wrote, the threads that wrote the selected memories
 (`memories.py`), and the copies that forks and merges made. Only the operator moves an item out of
 `proposed` or `shared`. An accepted proposal is selected, so the plan follows its writes in turn,
-until nothing new appears.
+until nothing new appears. Beside a filter, a named namespace is certain only if one of its labels
+is the customer's id.
 
 `forget` erases the selected items that the operator saw in a preview. Its report does not come from
 that work. It is a second plan, in which the node reads back each erasure, and in which anything
@@ -215,7 +216,8 @@ async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -
 
 def _unknown_names_to_erase(plan: Report) -> list[str]:
     """Return the names that the request accepts, but that stand for nothing in the plan."""
-    known_names = set()
+    # A script accepts a namespace that it names even if this customer has nothing there.
+    known_names = set(plan.request.memories)
     for item in plan.items:
         known_names.update([item.name, item.group, *item.forks])
     chosen_memories = []
