@@ -23,7 +23,7 @@ from tools import Toolbox
 from statehouse import ConflictError, Statehouse, StatehouseError
 
 STEPS_MAX = 100
-QUESTION = "Where does the documentation explain 'transaction'?"
+QUESTION = "Where does the documentation explain 'approval'?"
 
 
 class Console:

@@ -65,8 +65,8 @@ def quickstart(tmp_path):
     """The running script, with this environment as its .venv, and its nodes in `tmp_path/tmp`."""
     for directory in ("scripts", "docs", "tmp"):
         (tmp_path / directory).mkdir()
-    (tmp_path / "docs/page.md").write_text("backup, backup, transaction")
-    (tmp_path / "docs/other.md").write_text("backup, transaction, transaction")
+    (tmp_path / "docs/page.md").write_text("backup, backup, approval")
+    (tmp_path / "docs/other.md").write_text("backup, approval, approval")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     shutil.copytree(
         ROOT / "examples/agent_research",
