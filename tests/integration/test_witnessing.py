@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -16,6 +17,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.cli.main import run
 from statehouse.errors import UnverifiableError
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse_proto import routing
+from statehouse_proto.services import CLUSTER_SERVICE
 from statehouse_server.core import codec, keys
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.keys import Table, u64
@@ -202,6 +205,15 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
         result = witness("--url", node.client_address)
     assert result["bad_commit_ts"] == head.commit_ts + 1
     assert f"claims a restore or recovery at commit_ts {head.commit_ts}." in result["fault"]
+
+
+def test_a_node_that_forwards_a_privileged_call_logs_its_client(secure):
+    first, second, _ = secure.nodes
+    token = "authorization", f"Bearer {secure.credentials()['token']}"
+    route = routing.HEADER, routing.MEMBER + second.client_address
+    secure.call(first, CLUSTER_SERVICE, "RecordBackup", token, route)
+    line = rf"method=RecordBackup user=admin client=\S+ forwarded_to={second.name}"
+    eventually(lambda: re.search(line, first.log.read_text()))
 
 
 def test_the_auditing_guide(secure, tmp_path, monkeypatch):
