@@ -5,10 +5,19 @@ Every history has the same beginning and end, and one function of `HISTORIES` wr
 
 import msgspec
 from statehouse_cluster.interfaces import Entry, Position
-from statehouse_server.core import access, codec
+from statehouse_server.core import access, codec, large_values
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL, FEATURE_LEVEL
-from statehouse_server.core.model import Committed, Expectation, Kind, Metadata
+from statehouse_server.core.keys import latest_key
+from statehouse_server.core.model import (
+    BeginUpload,
+    Committed,
+    Expectation,
+    Kind,
+    Metadata,
+    Submission,
+    UploadValue,
+)
 from statehouse_server.core.system_records import (
     Cursor,
     Erasure,
@@ -66,6 +75,7 @@ class History:
             write("out", VALUE, agent="reader"), ranges=[read_range("many/", commit_ts=EARLY)]
         )
         write_middle(self, size)
+        self.commit(write("k", VALUE))  # Nothing pins this version, which the next commit replaces.
         self.commit(
             *[write(key, VALUE) for key in KEYS], preconditions=[version_is("x", 0, agent="x")]
         )
@@ -307,3 +317,11 @@ def reuses_of_one_name(store, size):
     for _ in range(size):
         store.commit(write("k", VALUE))
         store.change(Removal())
+
+
+@history
+def open_uploads(store, size):
+    manifest = large_values.single_part_manifest(Kind.BYTES, b"part")
+    for key in many_keys(size):
+        upload = BeginUpload((UploadValue(latest_key("default", "a", key), manifest),))
+        store.apply(codec.encode_submission(Submission(0, 0, b"", upload=upload)))

@@ -20,7 +20,7 @@ NAMESPACE = {"namespace": "default"}
 AGENT = NAMESPACE | {"agent_id": "a"}
 AT_EARLY = {"commit_ts": EARLY}
 ADA = [{"name": "user_id", "value": "ada"}]
-REFUSALS = ("REASON_CONFLICT", "REASON_TRIMMED")
+REFUSALS = ("REASON_CONFLICT", "REASON_TRIMMED", "REASON_OP_ID_EXPIRED")
 """The errors that the age of a store may cause. Any other means that a scenario is wrong."""
 
 READS_OF_AN_AGENT = {

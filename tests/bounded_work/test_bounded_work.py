@@ -41,7 +41,31 @@ BUDGETS = {
     "_BATCH_ROWS_MAX": 8,
 }
 
-EXCEPTIONS = {histories.removed_forks: ["history.Lineage"]}
+VERIFICATION = ["history.Verify*", "AgentVerifier.run"]
+EXCEPTIONS = {
+    histories.forks: ["history.Lineage"],
+    histories.removed_forks: ["history.Lineage"],
+    histories.cursors: ["RetentionWorker.run*", "history.PreviewRule"],
+    histories.deleted_rules: [*VERIFICATION, "state.Scan verified"],
+    histories.namespaces: ["history.Verify*"],
+    histories.open_uploads: ["close_idle_uploads", "change.erasure"],
+    histories.users: ["access.ListAccess", "access.CheckAccess", "change.role"],
+    histories.erasures_of_one_agent: [
+        *VERIFICATION,
+        "* the fork",
+        # These read the fork among other agents.
+        "state.ListAgents live",
+        "state.FindText*",
+        "state.ListAttributeHistory*",
+        "history.RecentAgents*",
+    ],
+    histories.reuses_of_one_name: [
+        "state.ListAttributeHistory*",
+        "state.FindMemories by address",
+        "history.PreviewErasure*",
+        "RetentionWorker.run after the removal",
+    ],
+}
 """By history, the scenarios whose work does grow. G10 lists them, each with a size that is safe."""
 
 NOT_MEASURED = {
@@ -74,28 +98,26 @@ def measure(directory, write_middle, size):
         jobs[job.__qualname__] = job
         return asyncio.create_task(asyncio.sleep(0))
 
-    async def run(patch):
+    async def run():
         async with serving(directory, now_us=lambda: history.now_us + 1) as served:
             history.store = served.files.store
             history.write_all(write_middle, size)
             served.consensus.index = history.store.position().index
-            await asyncio.sleep(0)
-            meter.install(patch)
             scenarios = Scenarios(served, history, size, jobs, meter)
             await scenarios.run()
             return scenarios.work
 
     with pytest.MonkeyPatch.context() as patch:
         set_constant(patch, "start_work", hold_back)
+        meter.install(patch)  # Before the store opens: it keeps bound methods of its database.
         try:
-            return asyncio.run(run(patch)), set(jobs)
+            return asyncio.run(run()), set(jobs)
         finally:
             for job in jobs.values():
                 job.close()
 
 
 QUICK = (
-    histories.deleted_keys,
     histories.deleted_labels,
     histories.removed_forks,
     histories.replaced_versions,

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 from msgspec import structs
+from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.apply import ranges
 from statehouse_server.core.apply.retention.watermarks import sweep_of
@@ -15,7 +16,9 @@ from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Expectation, Kind
 from statehouse_server.core.system_records import Fork, Label, Removal, Rule
+from statehouse_server.rpc.services import queries
 from statehouse_server.rpc.services.events import EventScope
+from statehouse_server.storage.mvcc import tombstones
 
 from tests.bounded_work.histories import HOUR_US, KEYS, many_keys
 from tests.helpers.work import lines_executed
@@ -34,6 +37,7 @@ from tests.oracle.writing import (
     write,
 )
 from tests.unit.core.apply.batch_splits import splits
+from tests.unit.storage.row_counting import counting_view
 
 EARLIER_LEVEL = BOUNDED_WORK_LEVEL - 1
 
@@ -296,3 +300,22 @@ def test_replaced_values_beyond_a_message_are_not_loaded_but_their_previews_are(
     previews = EventScope(with_before=True, preview_bytes=10)
     (event,) = filter(None, previews.events(store.view(), 2, 2, 1))
     assert [record.value for record in event.context.before] == [bytes(10)] * 20
+
+
+# -- Scans
+
+
+def test_a_scan_of_the_past_does_not_decode_a_later_bulk_load_to_skip_deleted_keys(monkeypatch):
+    monkeypatch.setattr(tombstones, "_LATER_EVENTS_MAX", 16)
+    store = Store()
+    store.commit(*map(delete, many_keys(20)))
+    for _ in range(12):
+        store.commit(*[write("later")] * 400)
+    rows, view = counting_view(store)
+    assert not any(view.keys("default", "a", "many/", at=1))
+    assert rows.count[Table.EVENTS] <= 2
+
+
+def test_a_read_of_many_prefixes_pauses_after_each_even_without_results():
+    query = state_pb2.Query(namespace="default", agent_id="a", prefix="absent/")
+    assert list(queries.results(Store().view(), [query] * 3, [0] * 3)) == [None] * 3
