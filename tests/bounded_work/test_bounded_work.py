@@ -39,6 +39,8 @@ BUDGETS = {
     "_SHORT_RANGE_COMMITS": 16,
     "_AGENTS_PER_YIELD": 16,
     "_BATCH_ROWS_MAX": 8,
+    "_LARGE_TABLE_BATCH_ROWS": 2,
+    "_BYTES_MAX": 8192,  # What a replay reads ahead.
 }
 
 VERIFICATION = ["history.Verify*", "AgentVerifier.run"]
@@ -49,6 +51,13 @@ EXCEPTIONS = {
     histories.deleted_rules: [*VERIFICATION, "state.Scan verified"],
     histories.namespaces: ["history.Verify*"],
     histories.open_uploads: ["close_idle_uploads", "change.erasure"],
+    # These seek a fixed number of keys, or those of one commit, whatever the size of their values.
+    histories.large_values_deleted_together: [
+        "history.PreviewRule",
+        "state.Scan verified of the fork",
+    ],
+    # The stored results of that level have not expired yet.
+    histories.pins_of_an_earlier_level: ["state.Commit out of order"],
     histories.users: ["access.ListAccess", "access.CheckAccess", "change.role"],
     histories.erasures_of_one_agent: [
         *VERIFICATION,
@@ -66,7 +75,7 @@ EXCEPTIONS = {
         "RetentionWorker.run after the removal",
     ],
 }
-"""By history, the scenarios whose work does grow. G10 lists them, each with a size that is safe."""
+"""By history, the scenarios whose work does grow. G10 states each of these exceptions."""
 
 NOT_MEASURED = {
     # These read no rows.

@@ -15,7 +15,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Expectation, Kind
-from statehouse_server.core.system_records import Fork, Label, Removal, Rule
+from statehouse_server.core.system_records import Erasure, Fork, Label, Removal, Rule
 from statehouse_server.rpc.services import queries
 from statehouse_server.rpc.services.events import EventScope
 from statehouse_server.storage.mvcc import tombstones
@@ -150,6 +150,19 @@ def test_before_the_level_rises_a_step_examines_each_deleted_label_once():
         return lines_of(store.trim)
 
     assert work(60) - work(20) < 40 * 1500
+
+
+@pytest.mark.parametrize(("level", "steps"), [(EARLIER_LEVEL, 1), (BOUNDED_WORK_LEVEL, 3)])
+def test_large_values_are_erased_in_more_steps(level, steps, monkeypatch):
+    monkeypatch.setattr(limits, "STEP_BYTES_MAX", 2000)
+    store = Store(level)
+    store.commit(*[write(key, bytes(1000), kind=Kind.BYTES) for key in many_keys(5)])
+    store.change(Erasure(prefix="many/"))
+    for _ in range(steps):
+        assert store.head.erasures
+        store.entry(erases=True)
+    assert not store.head.erasures
+    assert all(store.view().get("default", "a", key, 1).erased for key in many_keys(5))
 
 
 # -- Range checks

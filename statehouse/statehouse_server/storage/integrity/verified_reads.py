@@ -196,20 +196,22 @@ class ReadVerifier:
         if not first or len(list(islice(events, _RECENT_EVENTS_MAX + 1))) > _RECENT_EVENTS_MAX:
             return False
         newest: dict[bytes, Latest] = {}
-        if not all(self._collect_latest(agent, segments, first - 1, newest)):
+        collected = self._collect_latest(agent, segments, first - 1, newest)
+        if not all(is_next for is_next, _ in collected):
             return False
         return all(newest.get(key) == latest for key, latest in indexed_versions.items())
 
     def _collect_latest(
         self, agent: Names, segments: list[LineageSegment], after: int, newest: dict[bytes, Latest]
-    ) -> Iterator[bool]:
+    ) -> Iterator[tuple[bool, int]]:
         """Collects each key's last version according to the events into `newest`.
 
-        Yields for each operation whether its version follows the previous one.
+        Yields for each operation whether its version follows the previous one, and its share of
+        the event's bytes.
         """
         verification = Verification(self._events, self._rows)
         events = verification.events_of_agent(agent[0], segments, after, self._last, self._head)
-        for _, body, operations in events:
+        for row, body, operations in events:
             for operation in operations:
                 key = latest_key(operation.namespace, operation.agent_id, operation.key)
                 is_next = key not in newest or operation.version == newest[key][0] + 1
@@ -219,7 +221,7 @@ class ReadVerifier:
                     operation.kind,
                     body.committed_at_us,
                 )
-                yield is_next
+                yield is_next, len(row) // len(operations)
         if verification.fault is not None:
             raise self._found(agent[1], *verification.fault)
 
@@ -229,10 +231,10 @@ class ReadVerifier:
         """Whether the key indexes match the agent's events."""
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due
-        for is_next in self._collect_latest(agent, segments, 0, newest):
+        for is_next, size_bytes in self._collect_latest(agent, segments, 0, newest):
             if not is_next:
                 return False
-            if due():
+            if due(size_bytes):
                 yield
         for segment in segments:
             live = set()
