@@ -122,11 +122,11 @@ def test_refused_certificates_are_logged(secure):
 def test_audit_lists_who_changed_retention_rules(secure, ctl):
     secure.create_user("rita", roles=["admin"])
     with secure.client("rita", namespace="ops") as rita:
-        rita.retention.set(max_age=timedelta(days=30))
+        rita.retention.set(max_age=timedelta(hours=60))
         rita.retention.delete()
         rita.auth.set_user("last", [])
     *_, created, deleted, last = (" ".join(line.split()) for line in ctl("audit").splitlines())
-    assert created.endswith("login=rita retention rule for ops/*/* keeps 30 d")
+    assert created.endswith("login=rita retention rule for ops/*/* keeps 60 h")
     assert deleted.endswith("login=rita retention rule for ops/*/* deleted")
     assert "user last" in last
 

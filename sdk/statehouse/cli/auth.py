@@ -13,7 +13,8 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse._values.formatting import counted, format_ts, one_line, span
+from statehouse._values.formatting import counted, format_ts, one_line
+from statehouse._values.times import SECONDS_PER_UNIT
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
@@ -336,7 +337,16 @@ def _change_text(operation: Operation) -> str:
         return str(change or "(trimmed)")
     kept = [counted(change.versions, "version")] if change.versions else []
     if change.duration_us:
-        kept.append(span(change.duration_us / 1e6))
+        kept.append(_exact_duration(change.duration_us))
     policy = "deleted" if change.deleted else f"keeps {' and '.join(kept) or 'everything'}"
     scope = f"{operation.namespace}/{change.agent_prefix}*/{change.key_prefix}*"
     return one_line(f"retention rule for {scope} {policy}")
+
+
+def _exact_duration(duration_us: int) -> str:
+    """Format a duration in the largest unit that needs no rounding, such as `60 h`."""
+    for unit, name in (("d", "d"), ("h", "h"), ("m", "min"), ("s", "s")):
+        count, rest = divmod(duration_us, SECONDS_PER_UNIT[unit] * 1_000_000)
+        if not rest:
+            return f"{count} {name}"
+    return f"{duration_us / 1e6} s"

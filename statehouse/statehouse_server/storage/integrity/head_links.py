@@ -30,7 +30,7 @@ def require_link(rows: Rows, head_ts: int, commits: Iterable[int]) -> None:
     if has_lost_its_hash or _may_have_trimmed_range(rows, first, last):
         raise RequestError(
             Reason.UNVERIFIABLE,
-            f"retention has trimmed the history around commit_ts {first} to {last}, so the head "
+            f"retention may have trimmed commits from commit_ts {first} to {last}, so the head "
             f"at commit_ts {head_ts} cannot vouch for this read. Read with verified=True, and "
             "check the history with `statehousectl verify --witness FILE`",
         )

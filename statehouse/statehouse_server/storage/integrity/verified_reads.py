@@ -45,7 +45,7 @@ from statehouse_server.storage.integrity.generation_check import (
 )
 from statehouse_server.storage.integrity.head_links import require_link
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
-from statehouse_server.storage.integrity.verification import Verification, is_indexed
+from statehouse_server.storage.integrity.verification import Verification, is_indexed, is_value_gone
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
@@ -287,7 +287,9 @@ class ReadVerifier:
         commit_ts, version = decode_record_suffix(record)
         key = record[:-SUFFIX_BYTES]
         summary = self._committed_summary(key, commit_ts, version)
-        if summary != codec.record_summary(row) and not self._is_compacted(commit_ts):
+        if summary == codec.record_summary(row):
+            return
+        if not (self._is_compacted(commit_ts) and is_value_gone(self._rows, record)):
             fault = f"version {version} of key {{}} is not what was committed"
             raise self._found_in_key(key, commit_ts, fault)
 

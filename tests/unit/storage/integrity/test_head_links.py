@@ -8,11 +8,13 @@ from statehouse._wire.decode import event_of
 from statehouse.cli import history_file
 from statehouse.models import Head
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import EVERYTHING
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.keys import Table
+from statehouse_server.core.keys import Table, latest_key, record_key
 from statehouse_server.core.system_records import Rule
 from statehouse_server.rpc.wire.state import fill_event
+from statehouse_server.storage.integrity import head_links
 
 from statehouse import check_events
 from tests.oracle.stores import OnRocksDB
@@ -67,6 +69,37 @@ def test_verify_finds_a_range_that_the_watermark_hides(history):
     history.store.rows.write([], [(Table.TRIMMED, EVERYTHING)])
     with history.view() as view:
         assert "retention has not trimmed" in list(view.verify())[-1].fault
+
+
+def plant_in_trimmed_commit(history):
+    """Gives the key `old` a new current value, which commit 4 is said to have written."""
+    rows, key = history.store.rows, latest_key("default", "a", "old")
+    genuine = rows.get(Table.RECORDS, record_key(key, 2, 1))
+    latest = codec.encode_latest(2, 4, *codec.decode_record_header(genuine))
+    forged = (Table.RECORDS, record_key(key, 4, 2), genuine + b"000")
+    rows.write([forged, (Table.LATEST, key, latest)], [])
+
+
+@pytest.mark.parametrize("scope", [(), (0, "default", "a")])
+def test_verify_finds_a_value_planted_in_a_trimmed_commit(history, scope):
+    """No hash changes, so a witness relies on the nodes to find this."""
+    plant_in_trimmed_commit(history)
+    with history.view() as view:
+        assert list(view.verify(*scope))[-1].bad_commit_ts == 4
+
+
+def test_a_verified_read_refuses_a_value_planted_in_a_trimmed_commit(history):
+    with history.view() as view:
+        list(view.verify_agent("default", "a"))
+        plant_in_trimmed_commit(history)
+        with pytest.raises(RequestError, match="not what was committed"):
+            view.get("default", "a", "old")
+
+
+def test_a_range_that_is_only_assumed_is_not_stated_as_fact(history, monkeypatch):
+    monkeypatch.setattr(head_links, "_SEARCHED_BYTES_MAX", 0)
+    with pytest.raises(RequestError, match="may have trimmed"):
+        head_links.require_link(history.store.rows, 9, [6])
 
 
 def test_a_dump_with_trimmed_values_verifies(history):
