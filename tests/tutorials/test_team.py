@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from statehouse.testing import LocalCluster
 
+from statehouse import conversations
 from tests.helpers import markdown
 from tests.helpers.waiting import eventually
 
@@ -130,3 +131,23 @@ def test_racing_workers_spend_the_budget_and_no_more(cluster, team, agent_id, mo
         assert sum(map(len, team.calls().values())) == 7
         assert client.get("team", "budget") == 5
         assert {client.get(task, "status") for task in tasks} == {"done", "failed"}
+
+
+def test_a_report_names_the_source_it_used_despite_a_later_correction(
+    cluster, team, agent_id, monkeypatch
+):
+    monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
+    with cluster.client(namespace=agent_id) as client:
+        client.put("team", "budget", PRICE)
+        client.put("board", "zurich", "9000 units")
+        team.submit(client, "report", "answer report", sources=["zurich"], needs_approval=True)
+        team.start(1)
+        assert team.exit_codes() == [0]
+        client.put("board", "zurich", "900 units")
+        team.approve(client, "report", "grace")
+        team.start(1)
+        assert team.exit_codes() == [0, 0]
+        assert len(team.calls()["report"]) == 1
+        for version, expected in ((1, ["report"]), (2, [])):
+            readers = conversations.impact(client, "board", "zurich", version=version).readers
+            assert [reader.agent_id for reader in readers] == expected

@@ -153,8 +153,9 @@ def _changes_line(before: Any, after: Any) -> str:
     """List the changes that fit one line, and name the fields that have the others.
 
     Outer and short changes get their room first. Otherwise a rewritten note, or a list that was
-    sorted, would push `status: "paid" -> "shipped"` off the line. What a list gained comes before
-    what it lost, but one lost item may exceed the room, so that a move shows both of its ends.
+    sorted, would push `status: "paid" -> "shipped"` off the line. Added list items get room before
+    removed ones. The first removed item is shown even if the line gets too long, so that moving a
+    to-do prints both `- open[0]` and `+ done[0]`.
     """
     differences = list(_differences(before, after, align_lists=True))
     if not differences:
