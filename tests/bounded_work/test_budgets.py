@@ -9,7 +9,9 @@ import pytest
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
-from statehouse_server.core.apply import ranges
+from statehouse_server.core.apply import actions, ranges
+from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.retention.policy import RetentionPolicy
 from statehouse_server.core.apply.retention.watermarks import sweep_of
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL
@@ -22,7 +24,7 @@ from statehouse_server.storage.mvcc import tombstones
 
 from tests.bounded_work.histories import HOUR_US, KEYS, many_keys
 from tests.helpers.work import lines_executed
-from tests.oracle.memory_store import MemoryStore
+from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.writing import (
     START_US,
     Writer,
@@ -37,7 +39,7 @@ from tests.oracle.writing import (
     write,
 )
 from tests.unit.core.apply.batch_splits import splits
-from tests.unit.storage.row_counting import counting_view
+from tests.unit.storage.row_counting import CountedRows, counting_view
 
 EARLIER_LEVEL = BOUNDED_WORK_LEVEL - 1
 
@@ -165,6 +167,20 @@ def test_large_values_are_erased_in_more_steps(level, steps, monkeypatch):
     assert all(store.view().get("default", "a", key, 1).erased for key in many_keys(5))
 
 
+@pytest.mark.parametrize("deleted_count", [1, 40])
+def test_rules_are_sought_among_live_keys_only_after_many_deleted_rules(deleted_count):
+    """Such a seek ends in the next agent, where RocksDB steps over every recently deleted key."""
+    store = Store()
+    for prefix in many_keys(deleted_count):
+        store.change(Rule(key_prefix=prefix, versions=1))
+        store.change(Rule(key_prefix=prefix, deleted=True))
+    store.change(Rule(key_prefix="z", versions=5))
+    rows = CountedRows(store.rows)
+    policy = RetentionPolicy(rows, Commits(EngineView(rows, store.head)), START_US)
+    assert policy.rules("default") == [Rule(key_prefix="z", versions=5)]
+    assert bool(rows.count[Table.LIVE]) == (deleted_count > 1)
+
+
 # -- Range checks
 
 
@@ -269,6 +285,22 @@ def test_an_append_takes_a_key_that_its_transaction_has_freed():
     store.commit(*map(write, keys[:5]))
     result = store.commit(append("log/"), delete(keys[3]), append("log/"))
     assert [outcome.key for outcome in result.results] == [keys[5], keys[3]]
+
+
+def test_rejections_of_the_earlier_level_keep_their_text_because_replicas_store_it(monkeypatch):
+    monkeypatch.setattr(limits, "RANGE_EVENTS_MAX", 0)
+    monkeypatch.setattr(actions, "_APPENDS_PER_COMMIT_MAX", 2)
+    store = Store(EARLIER_LEVEL)
+    store.commit(*map(write, appended_keys(2, commit_ts=2)))
+    assert store.commit(append("log/")).message == (
+        "all keys of agent 'a' with prefix log/0000000000000002 exist; retry the append; "
+        "nothing was written"
+    )
+    assert store.commit(write("k"), ranges=[read_range("x")]).message == (
+        "range too busy: since the keys of agent 'a' with prefix 'x' were read, it had more "
+        "commits than are retained or can be checked (range_events_max = 0); nothing was written: "
+        "read again and retry"
+    )
 
 
 def test_conditions_on_agents_do_not_search_the_rows_of_their_batch():
