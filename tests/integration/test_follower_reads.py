@@ -223,6 +223,19 @@ def test_removed_user_is_rejected(nodes, admin, reader, agent_id, attempts, is_c
     assert attempts.sent.count(nodes.follower.client_address) == 2
 
 
+def test_token_that_an_isolated_follower_lacks_is_accepted(nodes, admin, agent_id, attempts):
+    with nodes.relay.cut():
+        admin.auth.set_user(agent_id, ["admin"])
+        credentials = admin.auth.export_credentials(admin.auth.create_token(agent_id))
+        (nodes.directory / f"certs/{agent_id}.toml").write_text(credentials)
+        with nodes.client_of(
+            nodes.nodes[0], nodes.follower, user=agent_id, follower_reads=True
+        ) as client:
+            client.put(agent_id, "k", 1)
+            assert client.get(agent_id, "k") == 1
+    assert nodes.follower.client_address in attempts.sent
+
+
 @contextlib.contextmanager
 def paused(node):
     node.signal(signal.SIGSTOP)
