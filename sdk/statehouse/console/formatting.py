@@ -282,9 +282,9 @@ def figures(totals: Totals) -> Figures:
     """Format the totals of a thread, a run or a subagent."""
     steps_bound = "≥ " if totals.lacks_steps else ""
     calls_bound = "≥ " if totals.lacks_calls else ""
-    cost = ""
-    if totals.cost:
-        cost = ("≥ " if totals.cost.is_lower_bound else calls_bound) + dollars(totals.cost.dollars)
+    cost = dollars(totals.cost.dollars) if totals.cost else ""
+    if totals.cost and (totals.cost.is_lower_bound or totals.lacks_calls):
+        cost = "" if cost.startswith("<") else f"≥ {cost}"  # Too small a bound says nothing.
     return Figures(
         steps=f"{steps_bound}{totals.steps:,}" if totals.steps else "",
         duration=steps_bound + span(totals.duration.total_seconds()) if totals.duration else "",

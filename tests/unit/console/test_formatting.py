@@ -2,6 +2,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from statehouse.console import formatting
+from statehouse.conversations._threads.outline import Totals
+from statehouse.conversations._threads.prices import Cost
 from statehouse.models import ABSENT, Metadata, Preview
 
 from statehouse import Operation, ReplayEvent
@@ -95,3 +97,9 @@ def test_only_a_result_of_more_than_three_lines_is_folded():
     assert formatting.folded_result("1\n2\n3\n") == ""
     assert formatting.folded_result("1\n\n2\n3\n4") == "1\n2"
     assert formatting.folded_result("x" * 1000) == "x" * 240
+
+
+def test_a_cost_that_may_be_higher_is_marked_or_left_out():
+    assert formatting.figures(Totals(cost=Cost(2, is_lower_bound=True))).cost == "≥ $2.00"
+    assert formatting.figures(Totals(cost=Cost(2), lacks_calls=True)).cost == "≥ $2.00"
+    assert formatting.figures(Totals(cost=Cost(1e-6), lacks_calls=True)).cost == ""

@@ -10,7 +10,7 @@ and it takes with it the time of the one step that ends it, whose start is not s
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from typing import NamedTuple
 
 from statehouse.conversations.model import Step
@@ -32,13 +32,15 @@ def working_time(steps: Sequence[Step], *, stopped_at: datetime | None = None) -
     """
     times = sorted(filter(None, {stopped_at, *_times(steps)}))
     gaps = {end: end - start for start, end in pairwise(times)}
-    pause_ends: list[datetime] = []
+    pause_ends: set[datetime] = set()
     for since, possible_ends in _resumptions(steps, stopped_at):
         ends = [end for end in possible_ends if end > since]
-        # A subagent, its caller and its siblings all resume after the same pause.
-        if ends and not any(since < known <= max(ends) for known in pause_ends):
-            # Nothing shows which parallel tasks finished before a kill. Assume the longest gap.
-            pause_ends.append(max(ends, key=gaps.__getitem__))
+        if not ends:
+            continue
+        # Nothing shows which results were stored before a kill, so assume the longest gap. It may
+        # be known already: a subagent, its caller and its siblings resume after the same pause.
+        ends += [known for known in pause_ends if since < known <= max(ends)]
+        pause_ends.add(max(ends, key=gaps.__getitem__))
     return sum((gap for end, gap in gaps.items() if end not in pause_ends), timedelta())
 
 
@@ -63,10 +65,13 @@ def _resumptions(steps: Sequence[Step], since: datetime | None) -> list[_Resumpt
 
 
 def _possible_ends(steps: Sequence[Step]) -> list[datetime]:
-    """Return the times of the first step and those parallel to it, and their subagents' starts."""
+    """Return the times from the first step to the next checkpoint, and its subagents' starts."""
     times = []
-    # Parallel steps lead to the same checkpoint.
-    for step in takewhile(lambda step: step.resume == steps[0].resume, steps):
+    for step in steps:
+        if step.resume != steps[0].resume:  # Parallel steps lead to the same checkpoint.
+            if step.resume and step.resume.checkpoint_id:
+                times.append(step.started_at)  # The kill may have lost only that checkpoint.
+            break
         times += [step.started_at, step.ended_at]
         times += [first.started_at for subgraph in step.subgraphs for first in subgraph.steps[:1]]
     return list(filter(None, times))
