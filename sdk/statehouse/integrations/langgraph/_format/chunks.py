@@ -51,6 +51,9 @@ _CONTAINER_TYPE_BYTES: Final = frozenset([*range(0x80, 0xA0), *range(0xDC, 0xE0)
 _EXTENSION_HEADER_SIZES: Final = {0xC7: 3, 0xC8: 4, 0xC9: 6} | dict.fromkeys(range(0xD4, 0xD9), 2)
 """The header size of msgpack's extensions, by first byte. The header ends with the type."""
 
+_JSON_FIRST_BYTES: Final = b'[{"'
+_MSGPACK_FIRST_BYTES: Final = bytes(range(0x80, 0xE0))
+"""How a value can begin that is long enough to have chunks."""
 _DELTA_SNAPSHOT_TYPE: Final = 7
 
 _REWRITTEN_SNAPSHOT_BYTES_MAX: Final = UPLOAD_BYTES_MAX // 2
@@ -170,11 +173,14 @@ def is_delta_snapshot(kind: str, data: bytes) -> bool:
 
 
 def is_malformed(kind: str, data: bytes) -> bool:
-    """Return whether a value is not the msgpack or JSON that its kind names.
+    """Return whether a value begins as the msgpack or JSON that its kind names, but is not.
 
-    Other kinds, such as encrypted ones, cannot be checked. A custom serializer may also compress a
-    value and keep its kind, so this alone is no reason to give up a value's only copy.
+    Other kinds, such as encrypted ones, cannot be checked. Nor can a value that a custom serializer
+    has compressed without changing its kind: zlib's first byte, for example, reads as a number.
     """
+    first_bytes = _JSON_FIRST_BYTES if kind == "json" else _MSGPACK_FIRST_BYTES
+    if data and data[0] not in first_bytes:
+        return False
     try:
         if is_delta_snapshot(kind, data):
             data = msgspec.msgpack.decode(data).data
