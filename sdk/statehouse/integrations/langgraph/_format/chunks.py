@@ -54,6 +54,7 @@ _EXTENSION_HEADER_SIZES: Final = {0xC7: 3, 0xC8: 4, 0xC9: 6} | dict.fromkeys(ran
 _JSON_FIRST_BYTES: Final = b'[{"'
 _MSGPACK_FIRST_BYTES: Final = bytes(range(0x80, 0xE0))
 """How a value can begin that is long enough to have chunks."""
+
 _DELTA_SNAPSHOT_TYPE: Final = 7
 
 _REWRITTEN_SNAPSHOT_BYTES_MAX: Final = UPLOAD_BYTES_MAX // 2
