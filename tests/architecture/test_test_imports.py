@@ -60,6 +60,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_openai",
     "frameworks.test_openai_history",
     "frameworks.test_openai_importing",
+    "frameworks.test_prices",
     "frameworks.test_pydantic",
     "frameworks.test_pydantic_branch",
     "frameworks.test_quickstart",
@@ -67,6 +68,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_session_history",
     "frameworks.test_switching",
     "frameworks.test_thread_search_session",
+    "frameworks.test_totals",
     "frameworks.test_typed_values",
 }
 
