@@ -13,6 +13,7 @@ import pytest
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.func import entrypoint
+from langgraph.func import task as graph_task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Send, interrupt
@@ -379,7 +380,7 @@ def test_a_task_is_one_row_with_its_last_status_and_its_sums(statehouse, saver, 
         graph.invoke(Command(resume="Yes"), THREAD)
     runs = page("/runs?")
     assert runs.count('class="summary"') == 2
-    assert re.search(r"Completed Work\. t \d+ \d+ \w+ 3,000", text_of(runs))
+    assert re.search(r"Completed Work\. t \d+ ≥ \d+ \w+ 3,000", text_of(runs))
     assert "Waiting" not in page("/agent?id=t")
     latest = outline_of(statehouse, limit=1)
     paged = outline_of(statehouse, limit=1, before=latest.page.earlier).tasks + latest.tasks
@@ -435,7 +436,37 @@ def test_a_pause_is_no_part_of_a_duration(statehouse, place, stopped):
     assert (task.last.run.status, task.totals.tokens) == ("completed", 4000)
     assert 0.04 <= task.totals.duration.total_seconds() <= worked_s
     for band in Picture(outline).bands():
-        assert re.fullmatch(r"\d+ m?s, [12],000 tokens", band.used)
+        assert re.fullmatch(r"(≥ )?\d+ m?s, [12],000 tokens", band.used)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_pause_of_an_entrypoint_is_no_part_of_its_duration(statehouse, saver, fails):
+    @graph_task
+    def work():
+        time.sleep(0.02)
+
+    @entrypoint(checkpointer=saver)
+    def workflow(_):
+        work().result()
+        if not fails:
+            interrupt("Go on?")
+        elif is_first_attempt:
+            raise ConnectionError
+        work().result()
+        work().result()
+
+    began, is_first_attempt = time.monotonic(), True
+    with suppress(ConnectionError):
+        workflow.invoke("Work.", THREAD)
+    worked_s, is_first_attempt = time.monotonic() - began, False
+    time.sleep(2 * worked_s)
+    began = time.monotonic()
+    workflow.invoke(None if fails else Command(resume="Yes"), THREAD)
+    worked_s += time.monotonic() - began
+
+    (task,) = check_outline(statehouse, "t").tasks
+    assert 0.02 <= task.totals.duration.total_seconds() <= worked_s
+    assert task.totals.lacks_time
 
 
 def test_a_subagents_error_is_shown_once_and_nothing_about_an_answer(saver, page, capsys):

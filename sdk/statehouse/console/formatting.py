@@ -281,13 +281,14 @@ class Figures(NamedTuple):
 def figures(totals: Totals) -> Figures:
     """Format the totals of a thread, a run or a subagent."""
     steps_bound = "≥ " if totals.lacks_steps else ""
+    time_bound = "≥ " if totals.lacks_steps or totals.lacks_time else ""
     calls_bound = "≥ " if totals.lacks_calls else ""
     cost = dollars(totals.cost.dollars) if totals.cost else ""
     if totals.cost and (totals.cost.is_lower_bound or totals.lacks_calls):
-        cost = "" if cost.startswith("<") else f"≥ {cost}"  # Too small a bound says nothing.
+        cost = "" if cost.startswith("<") else f"≥ {cost}"  # "≥ < $0.0001" would say nothing.
     return Figures(
         steps=f"{steps_bound}{totals.steps:,}" if totals.steps else "",
-        duration=steps_bound + span(totals.duration.total_seconds()) if totals.duration else "",
+        duration=time_bound + span(totals.duration.total_seconds()) if totals.duration else "",
         tokens=f"{calls_bound}{totals.tokens:,}" if totals.tokens else "",
         cost=cost,
     )

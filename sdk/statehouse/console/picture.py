@@ -133,7 +133,7 @@ class Picture:
             kind = "call" if call.tokens else "stub"
             label = _call_label(call)
             if call.subagent_used:  # A crowded lane has no room to say it.
-                label += f". The whole subagent: {call.subagent_used}"
+                label += f". This run of the subagent: {call.subagent_used}"
             bars.append(Shape(kind, self.lanes[lane], x, height, call.step.number, label))
         return bars
 

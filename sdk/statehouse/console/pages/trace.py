@@ -75,7 +75,7 @@ async def show(context: RequestContext) -> Response:
         columns=diagram.columns_of(trace) if trace else [],
         correction=_correction(investigation),
         full=investigation.with_all_customers,
-        holds_guesses=trace is not None and _has_likely_question(trace),
+        hides_guesses=trace is not None and _has_likely_question(trace),
         is_following=investigation.is_following,
         is_reworded=trace is not None and _is_reworded(trace),
         last_decision=_last_decision(investigation),

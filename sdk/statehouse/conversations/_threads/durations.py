@@ -4,16 +4,20 @@ A run that waits for approval ends, so that pause lies between two runs. A kille
 record of its end: the call that resumes it completes the same task, whose subagents and parallel
 tasks then have steps from both sides of the pause. The first step after it has `starts_run`.
 
-No step starts or ends during a pause. So a pause is a gap between two consecutive recorded times,
-and it takes with it the time of the one step that ends it, whose start is not stored.
+No step starts or ends during a pause. So a pause is a gap between two consecutive recorded times.
+LangGraph does not store when a run was resumed, so that gap also holds the first step after the
+pause. Leaving it out makes the duration a lower bound.
 """
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from itertools import pairwise
-from typing import NamedTuple
+from itertools import pairwise, takewhile
+from typing import Final, NamedTuple
 
-from statehouse.conversations.model import Step
+from statehouse.conversations.model import FORK, UPDATE, Step
+
+_TASK_CALL: Final = "task"
+"""The name of the step for a call of a LangGraph `@task`."""
 
 
 class _Resumption(NamedTuple):
@@ -44,6 +48,18 @@ def working_time(steps: Sequence[Step], *, stopped_at: datetime | None = None) -
     return sum((gap for end, gap in gaps.items() if end not in pause_ends), timedelta())
 
 
+def has_untimed_step(steps: Sequence[Step]) -> bool:
+    """Return whether `working_time` leaves out a step together with the pause before it."""
+    for index, step in enumerate(steps):
+        is_resumed = step.starts_run and not step.has_input and step.name not in (FORK, UPDATE)
+        is_graph_step = step.resume is not None and bool(step.resume.checkpoint_id)
+        if (is_resumed and is_graph_step) or _ends_of_resumed_calls(steps, index):
+            return True
+        if any(has_untimed_step(subgraph.steps) for subgraph in step.subgraphs):
+            return True
+    return False
+
+
 def _times(steps: Sequence[Step]) -> Iterator[datetime | None]:
     for step in steps:
         yield step.started_at
@@ -53,7 +69,7 @@ def _times(steps: Sequence[Step]) -> Iterator[datetime | None]:
 
 
 def _resumptions(steps: Sequence[Step], since: datetime | None) -> list[_Resumption]:
-    """Return the earliest first. A subagent's precedes its caller's, and is more exact."""
+    """Return where the steps were resumed, earliest first, so a subagent before its caller."""
     found = []
     for index, step in enumerate(steps):
         for subgraph in step.subgraphs:
@@ -61,7 +77,22 @@ def _resumptions(steps: Sequence[Step], since: datetime | None) -> list[_Resumpt
         if since and step.starts_run and not step.has_input:
             found.append(_Resumption(since, _possible_ends(steps[index:])))
         since = step.ended_at or since
+        if since and (ends := _ends_of_resumed_calls(steps, index)):
+            found.append(_Resumption(since, ends))
     return sorted(found, key=lambda item: max(item.possible_ends, default=item.since))
+
+
+def _ends_of_resumed_calls(steps: Sequence[Step], index: int) -> list[datetime]:
+    """If the step at `index` stopped, return the end times of the `@task` calls that follow it.
+
+    A resumed `@entrypoint` is stored only when it ends, and only that step has `starts_run`. The
+    tasks that it called after the pause are stored before it, as part of the run that stopped.
+    """
+    stopped = steps[index]
+    if stopped.status not in ("interrupted", "failed") or stopped.name == _TASK_CALL:
+        return []
+    calls = takewhile(lambda step: step.name == _TASK_CALL, steps[index + 1 :])
+    return [call.ended_at for call in calls if call.ended_at]
 
 
 def _possible_ends(steps: Sequence[Step]) -> list[datetime]:

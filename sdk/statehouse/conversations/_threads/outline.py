@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Final
 
 from statehouse.conversations._decoding.abridging import CHANGED_FILES, MERGED_STEPS, abridged_page
-from statehouse.conversations._threads.durations import working_time
+from statehouse.conversations._threads.durations import has_untimed_step, working_time
 from statehouse.conversations._threads.prices import Cost, cost_of_messages, sum_of_costs
 from statehouse.conversations.model import (
     EARLIER,
@@ -107,6 +107,7 @@ class Totals:
         cost: None unless the price of every call is known.
         lacks_steps: Whether `steps` and `duration` are only lower bounds.
         lacks_calls: Whether `tokens` and `cost` are only lower bounds.
+        lacks_time: Whether `duration` is only a lower bound, because a step's start is unknown.
     """
 
     steps: int = 0
@@ -115,6 +116,7 @@ class Totals:
     cost: Cost | None = None
     lacks_steps: bool = False
     lacks_calls: bool = False
+    lacks_time: bool = False
 
     def __add__(self, other: Totals) -> Totals:
         return Totals(
@@ -124,6 +126,7 @@ class Totals:
             cost=sum_of_costs(part.cost for part in (self, other) if part.tokens),
             lacks_steps=self.lacks_steps or other.lacks_steps,
             lacks_calls=self.lacks_calls or other.lacks_calls,
+            lacks_time=self.lacks_time or other.lacks_time,
         )
 
 
@@ -331,6 +334,7 @@ def totals_of(
         tokens=sum(usage.input_tokens + usage.output_tokens for usage in usages),
         lacks_steps=is_cut or sum(counts) > len(steps),
         lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
+        lacks_time=has_untimed_step([item.step for item in outermost]),
     )
 
 
