@@ -13,6 +13,7 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
+from statehouse.errors import HistoryRewrittenError, UnverifiableError
 from statehouse.models import Head
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
@@ -113,7 +114,11 @@ def check_upgraded(directory):
     with Statehouse(str(directory)) as client:
         eventually(lambda: client.cluster.status().level == FEATURE_LEVEL)
         assert client.get("library", "manual") == features.LARGE_TEXT
-        client.integrity.verify_consistency(HEAD_IN_0_3_0)
+        # A wrong hash would raise HistoryRewrittenError, before the trimmed commits are noticed.
+        with pytest.raises(UnverifiableError):
+            client.integrity.verify_consistency(HEAD_IN_0_3_0)
+        with pytest.raises(HistoryRewrittenError):
+            client.integrity.verify_consistency(Head(HEAD_IN_0_3_0.commit_ts, b"x" * 32))
         assert client.increment("scout", "steps") == 1
         *_, result = client.integrity.verify()
         assert result.ok, result

@@ -12,9 +12,11 @@ from statehouse_server.core.apply.engine import Engine
 from statehouse_server.daemon import main
 from statehouse_server.rpc.services import point_reads
 
+delays_s = [8]  # Only the first attempt is slow: the client repeats it meanwhile.
+
 def slow_submit(self, encoded, *rest, submit=Engine._submit):
-    if b"slow-commit" in encoded:
-        time.sleep(8)
+    if b"slow-commit" in encoded and delays_s:
+        time.sleep(delays_s.pop())
     return submit(self, encoded, *rest)
 
 def slow_get(reply, view, request, *rest, get=point_reads.fill_get):

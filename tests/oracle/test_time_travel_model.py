@@ -309,14 +309,14 @@ def compare_agent_history(view, model, last, namespace, agent):
                 assert versions == (expected[::-1] if newest_first else expected)
         for at in (last, last // 2):
             expected = model_history.explain(model, name, at, last)
-            causes = list(view.explain(*name, at))
+            causes = list(filter(None, view.explain(*name, at)))
             assert {
                 row.event.commit_ts: (row.distance, [_read(read) for read in row.reads])
                 for row in causes
             } == expected
             order = [(row.distance, -row.event.commit_ts) for row in causes]
             assert order == sorted(order)
-            assert list(view.explain(*name, at, limit=2)) == causes[:2]
+            assert list(filter(None, view.explain(*name, at, limit=2))) == causes[:2]
     for at, prefix in itertools.product((last, last // 2), ("", "k")):
         expected = model_history.blame(model, namespace, agent, prefix, at, last)
         with_fields = list(view.blame(namespace, agent, prefix, at, fields=True))

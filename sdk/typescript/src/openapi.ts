@@ -1252,6 +1252,7 @@ export interface components {
             login?: string;
             metadata: components["schemas"]["Metadata"];
             namespace: string;
+            other_agents: string[][];
             read: components["schemas"]["Read"] | null;
             steps: components["schemas"]["Step"][];
         };

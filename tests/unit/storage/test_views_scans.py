@@ -8,6 +8,7 @@ from statehouse_server.core import codec
 from statehouse_server.core.codec import event_hash
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import Fork
+from statehouse_server.storage.history import _READS_PER_PAUSE
 from statehouse_server.storage.table_rows import YIELD_AFTER_BYTES, YIELD_AFTER_ROWS
 
 from tests.oracle.memory_store import MemoryStore
@@ -191,7 +192,7 @@ class TestYields:
         preconditions = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
         store.apply(entry_body(writer.submit(write("k"), preconditions=preconditions)))
         rows = list(store.view().explain("default", "a", "k"))
-        assert [row is None for row in rows] == [True, True, True, False]
+        assert [row is None for row in rows] == [True] * (self.ROWS // _READS_PER_PAUSE) + [False]
         assert len(rows[-1].reads) == self.ROWS
 
     def test_over_a_few_large_values(self, writer):
