@@ -165,11 +165,13 @@ def test_the_conversation_in_the_console(application):
     label = re.compile(
         r'^[^>]*>|<span class="(role|unseen)">.*?</span>|<details class="reasoning">.*?</details>'
     )
+    # A folded result shows either this preview or its whole text.
+    preview = re.compile(r'<details class="long result">.*?</summary>', re.DOTALL)
     for thread in application.threads:
         pages = [application.page("/agent", id=thread.agent_id)]
         while earlier := link_in(pages[-1], "Earlier messages"):
             pages.append(get(application.browser, earlier))
-        page = "".join(pages)
+        page = preview.sub("", "".join(pages))
         shown = [(role, text_of(label.sub("", body))) for role, body in message.findall(page)]
         assert_each_is_shown_once(thread, shown)
         for name in (name for item in thread.messages for name in item.calls):
