@@ -97,6 +97,19 @@ def test_a_namespace_without_the_customers_id_is_only_proposed(client, capsys, n
     assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 1)
 
 
+@pytest.mark.parametrize("name", ["acme", "acme/8", "acme/7"])
+def test_the_other_accounts_of_an_organization_keep_their_memories(client, name):
+    say(client, "t", EMAIL, org="acme", account="7")
+    remember(client, ("acme", "7"), "own note")
+    remember(client, ("acme", "8"), "stays")
+    customer = {"org": "acme", "account": "7"}
+    with pytest.raises(ForgetIncompleteError):
+        forget(client, metadata=customer, memories=[tuple(name.split("/"))], reason="request")
+    history = history_of(client)
+    assert (history.count(EMAIL), history.count("stays")) == (0, 1)
+    assert ("own note" in history) == (name != "acme/7")
+
+
 @pytest.mark.parametrize("has_memory", [False, True])
 def test_a_namespace_that_spells_the_id_differently_is_erased_once_accepted(client, has_memory):
     remember(client, ("memories", "user-u2"), "stays")

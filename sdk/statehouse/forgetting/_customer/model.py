@@ -119,6 +119,16 @@ class Request:
         """The values in the filter that identify the customer."""
         return set(identifying_conditions(self.filter).values())
 
+    def names_customer(self, labels: tuple[str, ...]) -> bool:
+        """Return whether the labels of a memory namespace identify the customer.
+
+        Any one of a user's ids does. Other metadata does so only as a whole: for
+        `org=acme account=7`, the namespace `acme` may also hold that organization's other accounts.
+        """
+        if user_conditions(self.filter):
+            return not self.customer_ids.isdisjoint(labels)
+        return bool(self.customer_ids) and self.customer_ids.issubset(labels)
+
     @property
     def run_id(self) -> str:
         """A hash of the selection, by which a later attempt recognizes this request's erasures.

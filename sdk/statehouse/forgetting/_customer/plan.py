@@ -151,7 +151,7 @@ class Planner:
         """Return what a name stands for. If it is missing, the threads are still to be erased."""
         if items := await memories.resolve_name(self._client, name):
             labels = store_layout.parse_namespace(name)
-            if self._request.filter and self._request.customer_ids.isdisjoint(labels):
+            if self._request.filter and not self._request.names_customer(labels):
                 return await self._with_namespace_proposed(items)
             return items
         if not self._request.filter:
@@ -178,8 +178,8 @@ class Planner:
                 result.append(item)
             elif count := _key_count(await self._dry_run(item)):
                 why = (
-                    f"no label of this namespace is the customer's id, so its {count:,} item(s)"
-                    " may be other customers'"
+                    f"the labels of this namespace do not identify the customer, so its {count:,}"
+                    " item(s) may be other customers'"
                 )
                 result.append(replace(item, state="proposed", why=why))
         return result
