@@ -73,8 +73,12 @@ def _describe(part: bytes | Step) -> dict[str, str]:
             operations = codec.decode_transaction(submission.transaction).operations
             work = {"operation": "commit"}
             work |= _name_agents([(item.namespace, item.agent_id) for item in operations])
+        elif submission.upload:
+            work = {"operation": "upload"}
+        elif submission.expirations:
+            work = {"operation": "expiry"}
         else:
-            work = {"operation": "upload" if submission.upload else "expiry"}
+            work = {"operation": Step.BOOKKEEPING.value}
     except codec.CodecError:
         return {"operation": "invalid"}  # The engine rejects it too.
     if submission.user:

@@ -52,6 +52,11 @@ def test_nobody_is_named_if_many_commits_add_up(warnings_for):
     assert (warning["operation"], "user" in warning) == ("many", False)
 
 
+def test_an_empty_submission_is_not_called_an_expiry(warnings_for):
+    (warning,) = warnings_for({codec.encode_submission(Submission(0, 0, b"")): 2})
+    assert warning["operation"] == "bookkeeping"
+
+
 def test_a_step_of_retention_names_its_agent(warnings_for):
     (warning,) = warnings_for({Step.RETENTION: 2, Step.WRITE: 0.1})
     assert (warning["operation"], warning["agent"]) == ("retention", "trimmed")
