@@ -404,8 +404,8 @@ def test_a_cluster_is_upgraded_and_rolled_back_during_a_long_run(old, mixed, bot
         while bots.turns_of("ada")[-1]["written"] <= goal:
             bots.wait_for_turns()
 
-    def install_everywhere(release):
-        for number in (1, 2, 3):
+    def install_on(numbers, release):
+        for number in numbers:
             mixed.install(release, number)
         mixed.wait_until_healthy(release)
 
@@ -426,15 +426,23 @@ def test_a_cluster_is_upgraded_and_rolled_back_during_a_long_run(old, mixed, bot
 
     bots.start(old, mixed.url, "ada", program=upgrade_run)
     pass_a_snapshot()
-    install_everywhere(NEW)
+    # The third node keeps the level from rising, after which there would be no way back.
+    install_on((1, 2), NEW)
+    mixed.make_leader(1)
     continue_with(NEW)
     assert "run-ada" in NEW.statehousectl(mixed.url, "threads", "--search", "Finding 7.")
 
     # Going back starts with the clients.
     continue_with(old)
-    install_everywhere(old)
-    finish_the_run()
+    install_on((1, 2), old)
+    assert mixed.level() == OLD_LEVEL
     assert "run-ada" in old.statehousectl(mixed.url, "threads", "--search", "Finding 70.")
+    mixed.check_replicas()
+
+    install_on((1, 2, 3), NEW)
+    eventually(lambda: mixed.level() == FEATURE_LEVEL)
+    mixed.bots.wait_for_turns()
+    finish_the_run()
     mixed.check_replicas()
 
 
