@@ -2,7 +2,7 @@
 
 import re
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, assert_never
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -329,13 +329,23 @@ def _error_from_details(
 
 def _conflict(conflict: common.Conflict) -> errors.Conflict:
     expected = conflict.WhichOneof("expected")
+    version = unchanged_since = None
+    match expected:
+        case "version":
+            version = conflict.version
+        case "unchanged_since":
+            unchanged_since = conflict.unchanged_since
+        case "absent" | None:
+            pass
+        case _:
+            assert_never(expected)
     return errors.Conflict(
         namespace=conflict.namespace,
         agent_id=conflict.agent_id,
         key=conflict.key,
-        expected_version=conflict.version if expected == "version" else None,
+        expected_version=version,
         expected_absent=expected == "absent",
-        unchanged_since=conflict.unchanged_since if expected == "unchanged_since" else None,
+        unchanged_since=unchanged_since,
         actual_version=conflict.actual_version,
         actual_commit_ts=conflict.actual_commit_ts,
         actual_exists=conflict.actual_exists,
