@@ -1,4 +1,4 @@
-"""Derives the sizing figures of the docs, such as docs/capacity.md, from the saved results."""
+"""Derives the sizing figures of the docs from the saved results."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -25,11 +25,6 @@ def figures(reports: Mapping[str, Report]) -> str:
         for line in describe(reports[section])
     ]
     return "\n".join(lines) or "Not measured."
-
-
-def throughput(reports: Mapping[str, Report]) -> str:
-    """Return a paragraph on how many turns of a support agent a cluster serves."""
-    return _capacity(reports["saturation"]) if "saturation" in reports else "Not measured."
 
 
 def memory(reports: Mapping[str, Report]) -> str:

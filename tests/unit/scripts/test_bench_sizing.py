@@ -40,10 +40,9 @@ def test_figures_are_derived_from_the_results():
     )
     for figure in ("ran 17 turns", "25.0 ms", "from 12.0 ms", "uses 11% of", "7.5 kB"):
         assert figure in text
-    throughput = sizing.throughput(saturation())
+    throughput = text.splitlines()[0]
     for figure in ("**41 turns per second**", "At 20 turns", "60 ms", "**400 active"):
         assert figure in throughput
-    assert text.startswith(f"- {throughput}\n")
 
 
 @pytest.mark.parametrize(
@@ -56,12 +55,11 @@ def test_figures_are_derived_from_the_results():
     ],
 )
 def test_the_limit_is_named(cpu_use, limit):
-    assert limit in sizing.throughput(saturation(**cpu_use))
     assert sizing.figures(saturation(**cpu_use)).count(limit) == 2
 
 
 def test_missing_results_are_not_hidden():
-    assert sizing.figures({}) == sizing.throughput({}) == "Not measured."
+    assert sizing.figures({}) == "Not measured."
     assert sizing.memory({}) == "Not measured."
     with pytest.raises(LookupError, match="Leader CPU"):
         sizing.figures({"turn": report({"A renamed row": 1.0})})
