@@ -42,6 +42,9 @@ async def forget(
     decisions about the rest as arguments. It also succeeds for a user who has no data, or was
     forgotten before. After an error or a cancellation, make the same call again.
 
+    It cannot tell whose your own keys and effect records are. To have them proposed, give their
+    agent the attribute `user_id`, or pass `check`.
+
     Args:
         client: A client that may read and erase its whole namespace.
         metadata: Whose threads to erase, such as `{"user_id": "u217"}`. Deleted threads and forks
@@ -50,7 +53,7 @@ async def forget(
         memories: Namespaces of the LangGraph store to erase with all below them, or single items.
             Each is a tuple of labels, as in `[("memories", "u217")]`, or a name with a slash from
             a report. Prefer tuples, in which an id needs no escaping. With `metadata` or `tags`, a
-            namespace is only proposed unless one of its labels is the customer's id.
+            namespace is only proposed unless its labels identify the customer.
         check: Texts that must no longer occur, such as an email address. All history is searched
             for them, and what has them is proposed. They are not stored.
         erase: The names of the proposals to erase.

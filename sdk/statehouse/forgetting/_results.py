@@ -18,8 +18,9 @@ class Item(Model):
 
     Attributes:
         name: Its name for `erase=` and `keep=`, such as `ticket-7` or `memories/u217/address`.
-        kind: `thread`; `memory`, also for a namespace of them; `agent` if it has the customer's
-            attributes but is no thread; or `copy` if a fork or a merge may have copied values.
+        kind: `thread`; `memory`, also for a namespace of them or any other single key; `agent` if
+            it has the customer's attributes but is no thread; or `copy` if a fork or a merge may
+            have copied values.
         why: Why it was proposed, or why it is not erased, in words. May be empty.
         forks: For a selected or shared item, the forks that would be erased with it.
     """
