@@ -304,6 +304,7 @@ def test_a_snapshot_with_its_header_in_a_chunk_is_continued(saver, size_bytes):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_a_thread_of_100_mebibytes_goes_to_postgresql_and_back(
     statehouse, saver, postgres_database, monkeypatch
 ):

@@ -55,6 +55,7 @@ def test_the_seeds_of_each_target_pass(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 @pytest.mark.timeout(600)
 def test_no_input_raises_anything_but_typed_errors() -> None:
     if not os.environ.get("CI"):
