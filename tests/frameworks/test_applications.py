@@ -70,9 +70,10 @@ def browser(statehouse_server):
         yield Browser(address)
 
 
-# The tests of the JavaScript application take several times as long as those of any other.
+# The tests of these take at least twice as long as those of a typical application.
+SLOW_APPLICATIONS = ("email_assistant", "langgraph_js", "music_store", "use_chat")
 APPLICATIONS = [
-    pytest.param(name, marks=pytest.mark.slow if name == "langgraph_js" else ())
+    pytest.param(name, marks=pytest.mark.slow if name in SLOW_APPLICATIONS else ())
     for name in applications.NAMES
 ]
 

@@ -110,6 +110,7 @@ def say(graph, thread_id, text, durability=None, **metadata):
         graph.invoke({"messages": [text]}, config, durability=durability)
 
 
+@pytest.mark.slow
 def test_the_start_page_lists_every_thread_once(browser, generated):
     first = get(browser, "/")
     second = get(browser, link_in(first, "Older"))

@@ -521,6 +521,7 @@ def test_an_export_resumes_and_notices_a_running_application(saver, target, monk
     assert target.export() == (0, "1 threads exported, 2 already present\n")
 
 
+@pytest.mark.slow
 def test_going_back_takes_one_export_beside_the_bot_and_one_after_its_stop(
     statehouse, saver, target, monkeypatch
 ):

@@ -136,6 +136,7 @@ def test_the_guide_shows_a_copy_and_keeps_it_current(postgres_database, tmp_path
     assert "I live in Oslo." not in threads
 
 
+@pytest.mark.slow
 def test_the_importing_page(new_pgvector_database, tmp_path):
     old, new = new_pgvector_database(), new_pgvector_database()
     index = {"dims": 2, "embed": lambda texts: [[1.0, float("Oslo" in text)] for text in texts]}

@@ -250,7 +250,10 @@ def holding(versions, *markers):
     return {place for place, value in versions.items() if any(x in value for x in markers)}
 
 
-@pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
+@pytest.mark.parametrize(
+    "seed",
+    [FIRST, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(FIRST + 1, LAST + 1))],
+)
 def test_a_customers_text_remains_only_where_the_report_says(node_for, seed, capsys):
     node, rng, namespace = node_for(seed), random.Random(seed), f"seed-{seed}"
 

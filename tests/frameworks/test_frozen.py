@@ -307,6 +307,7 @@ def test_a_forgotten_customer_stays_forgotten(support_client, url):
 
 
 @pytest.mark.parametrize("url", frozen.releases_since("0.6.0"), indirect=True)
+@pytest.mark.slow
 def test_an_import_of_another_database_keeps_an_imported_thread(url, capfd):
     with pytest.raises(CalledProcessError):
         support.import_thread(url, "hal")

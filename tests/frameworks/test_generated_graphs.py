@@ -215,6 +215,7 @@ def test_every_checkpoint_decodes_to_its_state(statehouse, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS[::2])
+@pytest.mark.slow
 def test_every_imported_checkpoint_decodes_to_its_state(statehouse, tmp_path, seed):
     # SQLite's saver cannot store transcripts.
     generator, thread, source = Generator(seed, ("list", "delta")), config("t"), tmp_path / "old.db"

@@ -100,7 +100,7 @@ async def step(service, kind, names, argument):
             return await service.delete_session(**names)
 
 
-@pytest.mark.parametrize("database", ["SQLite", "PostgreSQL"])
+@pytest.mark.parametrize("database", [pytest.param("SQLite", marks=pytest.mark.slow), "PostgreSQL"])
 async def test_service_matches_the_database_services(
     statehouse, database, request, tmp_path, report_conformance
 ):

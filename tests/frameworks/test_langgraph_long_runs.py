@@ -149,6 +149,7 @@ async def test_a_branch_does_not_reuse_chunks_that_change_before_its_commit(
 
 
 @both_kinds
+@pytest.mark.slow
 def test_random_branches_have_the_history_of_the_official_saver(saver, kind):
     def history_after_turns(saver):
         graph, rng, ends = graph_of(kind, saver), random.Random(1), [THREAD]

@@ -76,6 +76,7 @@ async def mcp(client, size):
 
 
 @pytest.mark.parametrize("populate", [adk, openai_agents, claude, pydantic_ai, mcp])
+@pytest.mark.slow
 async def test_other_first_page_costs_are_independent_of_data_size(url, records_read, populate):
     costs = []
     for size in SIZES:

@@ -39,6 +39,7 @@ print(len(app.get_state(config).values["messages"]))
 
 
 @pytest.mark.usefixtures("commands")
+@pytest.mark.slow
 def test_the_example_does_what_its_page_shows(tmp_path):
     directory = shutil.copytree(EXAMPLE, tmp_path / "example", ignore=lambda *_: ["refund-data"])
     page = markdown.snippets("README.md", (EXAMPLE / "README.md").read_text("utf-8"))

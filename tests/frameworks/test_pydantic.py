@@ -69,7 +69,9 @@ async def contents_of(store, limit):
     ]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))]
+)
 def test_store_matches_the_in_memory_store(statehouse, seed, report_conformance):
     async def run():
         rng = random.Random(seed)
