@@ -399,7 +399,7 @@ def _inputs_of_last_turn(messages: Sequence[Message]) -> TurnInputs:
     question = ""
     tool_results: list[Message] = []
     for message in messages:
-        if message.role == "user" and message.text:
+        if message.role == "user" and message.text and not message.is_internal:
             question = message.text
             tool_results.clear()
         elif message.role == "tool":

@@ -6,6 +6,7 @@ from statehouse.errors import LostValueError
 from statehouse.integrations._base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from statehouse.integrations.langgraph._decoder.requests import ModelRequest, read_requests
     from statehouse.integrations.langgraph._repair.correction import (
         ThreadCorrection,
         acorrect_threads,
@@ -19,19 +20,23 @@ else:
         __name__,
         "langgraph",
         ModelJudge="_repair.judge",
+        ModelRequest="_decoder.requests",
         StatehouseSaver="_saver.saver",
         StatehouseStore="_store.store",
         ThreadCorrection="_repair.correction",
         acorrect_threads="_repair.correction",
         correct_threads="_repair.correction",
+        read_requests="_decoder.requests",
     )
 
 __all__ = [
     "LostValueError",
     "ModelJudge",
+    "ModelRequest",
     "StatehouseSaver",
     "StatehouseStore",
     "ThreadCorrection",
     "acorrect_threads",
     "correct_threads",
+    "read_requests",
 ]

@@ -23,6 +23,7 @@ from statehouse.integrations._base.fence import (
 )
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, GraphKeys
 from statehouse.integrations.langgraph._runtime import context
+from statehouse.integrations.langgraph._runtime.pending_calls import PendingCalls
 
 Result = TypeVar("Result")
 
@@ -42,6 +43,7 @@ class FencedRun:
             It may have been given their conversations.
         cluster_id: Where its thread is stored.
         is_denied: Whether the saver's user turned out not to be allowed to check `callers`.
+        calls: Its calls of models that are not stored yet, if its saver records requests.
     """
 
     fence: Fence
@@ -49,6 +51,7 @@ class FencedRun:
     callers: Sequence[Fence] = ()
     cluster_id: str = ""
     is_denied: bool = False
+    calls: PendingCalls | None = None
 
     def note_checkpoint(self, graph: GraphKeys, checkpoint_id: str, commit_ts: int) -> None:
         """Make a checkpoint that the run has stored its parent, since older ones may be pruned."""
@@ -73,15 +76,15 @@ class RunFences:
         """By thread and `RunControl`. If a thread id is not a string, LangGraph loads with a
         second copy of the config, so the run's tasks do not have the entry."""
 
-    def begin(self, config: Config, fence: Fence, cluster_id: str) -> None:
-        """Note that a checkpoint was loaded. Only a run's first load sets its fence."""
+    def begin(self, config: Config, fence: Fence, cluster_id: str) -> FencedRun | None:
+        """Note that a checkpoint was loaded. Return the new run, if that was its first load."""
         if not context.is_run(config):
-            return
+            return None
         entry, invocation = self._entry_in(config), context.invocation_of(config)
         is_repeated_load = entry is not None and entry.invocation is invocation
         is_subgraph = context.is_from_task(config) and self.find(config) is not None
         if is_repeated_load or is_subgraph:
-            return
+            return None
         caller = _calling_run(fence.agent_id, cluster_id)
         callers = (caller.fence, *caller.callers) if caller else ()
         run = FencedRun(fence, GraphKeys.of(config), callers, cluster_id)
@@ -92,6 +95,7 @@ class RunFences:
             self._recent[name] = run
             if len(self._recent) > RECENT_RUNS_MAX:
                 del self._recent[next(iter(self._recent))]
+        return run
 
     def find(self, config: Config) -> FencedRun | None:
         """Return the run that a config belongs to, or None for a call outside any run."""

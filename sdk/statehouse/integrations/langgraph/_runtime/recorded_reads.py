@@ -308,11 +308,12 @@ def _recorders(
         # A subgraph's task already stands for the tasks that enclose it.
         if not covered.issuperset(task.checkpoints.values()):
             covered.update(task.checkpoints.values())
-            found.append((Recorder(inputs, _stored_task(task)), task))
+            found.append((Recorder(inputs, stored_task(task)), task))
     return found
 
 
-def _stored_task(task: GraphTask) -> Task:
+def stored_task(task: GraphTask) -> Task:
+    """Return where a task's result will be stored."""
     names = {"thread_id": task.thread_id, "checkpoint_ns": max(task.checkpoints, key=len)}
     return Task(
         graph=GraphKeys.of({"configurable": names}),

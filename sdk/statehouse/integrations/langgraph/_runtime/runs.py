@@ -37,6 +37,7 @@ _GRAPH_STEP: Final = "graph:step:"
 _PARALLEL_BRANCH: Final = "map:key:"
 _SEQUENCE_STEP: Final = "seq:step:"
 _TASK_PATH: Final = "langgraph_path"
+_INPUT_NAMES_MAX: Final = 200
 
 _lock = threading.Lock()
 
@@ -75,6 +76,7 @@ class Run:
         has_written: Whether it or a descendant has written to the store.
         ran_graph: Whether a finished descendant was a node of a graph.
         task_id: The id of the task that it is, or empty.
+        input_names: If it is a task, the keys of the state that it was given.
     """
 
     parent: "Run | None"
@@ -88,6 +90,7 @@ class Run:
     has_written: bool = False
     ran_graph: bool = False
     task_id: str = ""
+    input_names: tuple[str, ...] = ()
 
     def lineage(self) -> Iterator["Run"]:
         """Yield this run, then those that enclose it."""
@@ -165,6 +168,13 @@ def current() -> tuple[Run | None, Config]:
     return _runs.get(run_id), config
 
 
+def input_names() -> tuple[str, ...]:
+    """Return the keys of the state that the innermost running task was given."""
+    run, _ = current()
+    tasks = (outer for outer in (run.lineage() if run else ()) if outer.task_id)
+    return next((task.input_names for task in tasks), ())
+
+
 @contextmanager
 def unreported_run(config: Config | None) -> Iterator[None]:
     """Stand in for a runnable that reports no run, and whose only results are its writes."""
@@ -216,6 +226,12 @@ def _task_id_of(name: str | None, tags: Sequence[str], metadata: Mapping[str, An
     return str(metadata.get("langgraph_checkpoint_ns", "")).rpartition(":")[2]
 
 
+def _names_in(state: Any) -> tuple[str, ...]:
+    """Return the keys of a state, which is a dict, a dataclass or a Pydantic model."""
+    fields = state if isinstance(state, dict) else getattr(state, "__dict__", ())
+    return tuple(islice(fields, _INPUT_NAMES_MAX))
+
+
 def _register(run_id: UUID, run: Run) -> None:
     """Note the start of a run. The caller holds the lock."""
     if run_id in _runs:
@@ -240,13 +256,16 @@ def _unregister(run_id: UUID) -> Run | None:
 
 
 class _Handler(BaseCallbackHandler):
-    """Maintains `_runs`. It looks at no input or output."""
+    """Maintains `_runs`. It keeps no value of any input or output."""
 
     run_inline = True
     ignore_llm = ignore_chat_model = ignore_retry = ignore_custom_event = True
 
     def _start(
         self,
+        _serialized: Any,
+        given: Any,
+        /,
         *_: Any,
         run_id: UUID,
         parent_run_id: Any = None,
@@ -257,6 +276,8 @@ class _Handler(BaseCallbackHandler):
     ) -> None:
         run = _child_of(_runs.get(parent_run_id) or current()[0], tags or ())
         run.task_id = _task_id_of(name, tags or (), metadata or {})
+        if run.task_id:
+            run.input_names = _names_in(given)
         with _lock:
             _register(run_id, run)
 

@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
+from urllib.parse import unquote
 
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs
@@ -32,6 +33,11 @@ class TaskResult:
     record: bytes
     checkpoint: "CheckpointCommit | None" = None
     """The checkpoint commit that includes this result."""
+
+    @property
+    def task_id(self) -> str:
+        """The task, whose id is part of the key."""
+        return unquote(self.key.rsplit("/", 2)[1])
 
 
 @dataclass(slots=True, eq=False)

@@ -6,7 +6,15 @@ commit_ts, so nothing is stored twice.
 """
 
 import copy
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
@@ -45,6 +53,7 @@ from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
+    ERROR,
     RUN_TAGS,
     STOPPED,
     THREAD_CORRECTED,
@@ -93,8 +102,14 @@ from statehouse.integrations.langgraph._saver.group_commit import (
 )
 from statehouse.integrations.langgraph._saver.listing import find
 from statehouse.integrations.langgraph._saver.reader import load, load_first
+from statehouse.integrations.langgraph._saver.recorder import CommitRecords, Recorder
 from statehouse.integrations.langgraph._saver.records import Codec, pack_records
-from statehouse.integrations.langgraph._saver.tagging import Tagger, labels_of, uuid_users_in
+from statehouse.integrations.langgraph._saver.tagging import (
+    Tagger,
+    labels_of,
+    no_tag,
+    uuid_users_in,
+)
 from statehouse.integrations.langgraph._saver.versions import next_version
 from statehouse.integrations.langgraph._saver.writer import GraphState
 
@@ -103,6 +118,7 @@ Config = RunnableConfig
 _READ_ONLY_MAX: Final = 10_000
 
 
+_Result = TypeVar("_Result")
 _Write = TypeVar("_Write", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
@@ -143,6 +159,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         answer_tools: The tools whose arguments reach a customer, such as `["send_email"]`, or `[]`
             if none do. A trace counts their calls as answers. With its first checkpoint, the saver
             adds them to the namespace's list, which applies to all threads, old and new.
+        record_requests: Whether to store what each call of a chat model was given, and the
+            traceback of a failed step. Whoever may read a thread can then read its prompts. See
+            `read_requests`. This takes up to half of `cache_bytes` in addition. It is provisional.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
 
     Raises:
@@ -166,6 +185,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         erase_on_delete: bool = False,
         cache_bytes: int = CACHE_BYTES_DEFAULT,
         answer_tools: Sequence[str] | None = None,
+        record_requests: bool = False,
         **options: Any,
     ) -> None:
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
@@ -187,6 +207,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._tagger = Tagger(self._user_field)
         self._random = Random()
         self._group_commit = GroupCommit()
+        self._recorder = Recorder(cache_bytes // 2) if record_requests else None
         self._step_inputs = StepInputs()
         """Where `StatehouseStore` reports the reads of running steps."""
         self._run_fences = RunFences()
@@ -290,8 +311,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         write = writer.CheckpointWrite(client, self._codec, graph, new, begin, inputs=inputs)
 
         run = self._run_fences.find(config)
+        if records := self._commit_records(client, graph, run):
+            records.add_checkpoint(checkpoint["id"])
+            write = replace(write, add_records=partial(_add_group_records, records, group))
         attempt = partial(self._try_put, write, config, labels, run)
-        tx, state = await commit_for_run(client, run, attempt)
+        tx, state = await _commit(client, run, attempt, records)
 
         self._cache.put(graph, state)
         if run:
@@ -373,6 +397,14 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         tx = self._begin(client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra)
         return tx, records
 
+    def _commit_records(
+        self, client: AsyncStatehouse, graph: GraphKeys, run: FencedRun | None
+    ) -> CommitRecords | None:
+        """Return what collects the records for one commit, if its run records requests."""
+        if self._recorder is None or run is None or run.calls is None:
+            return None
+        return CommitRecords(self._recorder, client, self._codec, graph, run.calls)
+
     def _discard_outdated_state(self, graph: GraphKeys, error: ConflictError) -> None:
         # A task's interrupt often overtakes its checkpoint. That changes no chunk, and without the
         # cached state the next attempt would store all of the graph's values again.
@@ -415,6 +447,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         tag = self._tagger.for_task(graph, set(written), state_user=self._tagger.user_in(written))
         run = self._run_fences.find(config)
         fence = run.fence if run else await read_fence(client, graph, checkpoint_id)
+        if records := self._commit_records(client, graph, run):
+            records.add_task(task_id)
+            if isinstance(written.get(ERROR), Exception):
+                await records.add_traceback(task_id, written[ERROR])
+        add_records = records.add_to if records else no_tag
 
         def begin() -> AsyncTransaction:
             tx = self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
@@ -423,12 +460,12 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         async def attempt() -> Any:
             try:
-                return await writer.put_writes(begin, graph, packed, inputs, tag)
+                return await writer.put_writes(begin, graph, packed, inputs, tag, add_records)
             except ConflictError as error:
                 await with_callers(fence, run).check(client, error)
                 raise
 
-        await self._save_head(client, await commit_for_run(client, run, attempt))
+        await self._save_head(client, await _commit(client, run, attempt, records))
 
     def _pack_writes(
         self, config: Config, writes: Any, task_id: str, task_path: str
@@ -481,7 +518,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         graph = GraphKeys.of(config)
         position = Position(served_at, graph.checkpoint(saved.checkpoint["id"]) if saved else "")
         fence = Fence(client.namespace, graph.thread, position)
-        self._run_fences.begin(config, fence, location_of(client).cluster_id)
+        run = self._run_fences.begin(config, fence, location_of(client).cluster_id)
+        if run is not None and self._recorder is not None:
+            await self._recorder.start_run(client, self._codec, run)
         if saved is not None and not self._codec.can_continue(saved.checkpoint):
             key = graph, saved.checkpoint["id"]
             self._read_only.put(key, True, 1, self._read_only.generation)
@@ -834,6 +873,27 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                 " JavaScript, continue it in LangGraph.js"
             )
         return next_version(current, self._random.getrandbits(32))
+
+
+async def _commit(
+    client: AsyncStatehouse,
+    run: FencedRun | None,
+    attempt: Callable[[], Awaitable[_Result]],
+    records: CommitRecords | None,
+) -> _Result:
+    """Repeat an attempt to commit until it succeeds, or fails for good."""
+    if records is None:
+        return await commit_for_run(client, run, attempt)
+    return await records.commit(partial(commit_for_run, client, run, attempt))
+
+
+def _add_group_records(
+    records: CommitRecords, group: CheckpointCommit | None, tx: AsyncTransaction
+) -> None:
+    """Add a checkpoint's records to its commit, with those of the tasks that share the commit."""
+    for result in group.results if group else ():
+        records.add_task(result.task_id)
+    records.add_to(tx)
 
 
 def _required_by_deltas(

@@ -149,6 +149,7 @@ class CheckpointWrite:
         tag: Sets the thread's attributes.
         versions: The versions that keys of the thread must have.
         fences: What the commit must pass.
+        add_records: Adds the records of model calls. It is called after `begin`.
     """
 
     client: AsyncStatehouse
@@ -161,6 +162,7 @@ class CheckpointWrite:
     tag: Tag = no_tag
     versions: Mapping[str, int] = field(default_factory=dict)
     fences: Fences = field(default_factory=Fences)
+    add_records: Tag = no_tag
 
 
 async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
@@ -200,9 +202,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         # If `state` is given, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
     if state is not None:
-        tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
-        for key in sorted(_guarded_chunks(graph, retained, new.deltas).difference(chunks)):
-            tx.require(thread, key, unchanged_since=state.current_at)
+        guarded = _guarded_chunks(graph, retained, new.deltas).difference(chunks)
+        _require_state(tx, graph, state, guarded)
     for key, version in write.versions.items():
         tx.require(thread, key, version=version)
     for row in (*reused, *seeds.current):
@@ -233,6 +234,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
     write.tag(tx)
+    write.add_records(tx)
     if state is None or new.parent_id is None:
         tx.own(thread, OWNERSHIP)
     with step_size.explaining_limit(graph, new_bytes):
@@ -248,6 +250,15 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     stored = checkpoint_id, tx.versions[0], commit_ts, retained, tuple(orphaned[DELETES_MAX:])
     contents = rows, messages, value_versions(rows[record_key].value)
     return tx, GraphState(*stored, *contents, location_of(client).cluster_id)
+
+
+def _require_state(
+    tx: AsyncTransaction, graph: GraphKeys, state: GraphState, chunk_keys: set[str]
+) -> None:
+    """Make a commit fail if a graph has a later checkpoint, or one of these chunks has changed."""
+    tx.require(graph.thread, graph.newest, version=state.version, unchanged_since=state.current_at)
+    for key in sorted(chunk_keys):
+        tx.require(graph.thread, key, unchanged_since=state.current_at)
 
 
 def _last_snapshots(
@@ -293,6 +304,7 @@ async def put_writes(
     packed: Sequence[Packed],
     inputs: Inputs = NO_INPUTS,
     tag: Tag = no_tag,
+    add_records: Tag = no_tag,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
     tx = begin()
@@ -303,6 +315,7 @@ async def put_writes(
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(graph.thread, key, value)
         tag(tx)
+        add_records(tx)
         await tx.commit()
     return tx
 

@@ -1,0 +1,230 @@
+"""Says in a few lines what a model was given: how that differs from the thread, and what changed.
+
+`explain` and the console show the same lines.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+from os.path import commonprefix
+from typing import Final, NamedTuple
+
+from statehouse._values.formatting import counted
+from statehouse.conversations._formats.content import as_dict, as_text, text_of
+from statehouse.conversations.model import Step
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._decoder.requests import (
+    ModelRequest,
+    RecordedCall,
+    StepRecord,
+    tool_lines,
+    tool_name,
+)
+from statehouse.integrations.langgraph._format.requests import WITHHELD, size_of
+
+CALLS_SHOWN: Final = 3
+"""Of one step. With `durability="exit"`, a step has all calls of its run."""
+
+NOT_RECORDING: Final = (
+    "The model's input may have differed from the thread. To record it, pass record_requests=True"
+    " to the saver."
+)
+NOT_RECORDED: Final = "What the model was given in this step was not recorded."
+
+_EXAMPLES_SHOWN: Final = 4
+_CHANGES_SHOWN: Final = 4
+_WIDTH: Final = 120
+_CONTEXT_CHARS: Final = 30
+_REQUEST_KINDS: Final = ("tool", "message", "block")
+
+
+class Line(NamedTuple):
+    """One finding. `label` is a word or two, such as `not sent`, or "" to continue the last one."""
+
+    label: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class CallSummary:
+    """One call, described for display.
+
+    Attributes:
+        node: Where it was made.
+        heading: Its model and its size, or why it cannot be read.
+        is_readable: Whether its request can be read.
+        differences: How it differs from the thread, with a few examples of each kind.
+        all_differences: The same with all examples that were stored.
+        changes_heading: What introduces `changes`, or "" if no previous call is known.
+        changes: What changed in the prompt, the tools and the settings since that call.
+    """
+
+    node: str
+    heading: str
+    is_readable: bool = True
+    differences: tuple[Line, ...] = ()
+    all_differences: tuple[Line, ...] = ()
+    changes_heading: str = ""
+    changes: tuple[Line, ...] = ()
+
+
+def has_answer(step: Step) -> bool:
+    """Return whether a step wrote a message that may have come from a model."""
+    is_node = step.status == "completed" and "@" in step.id and not step.has_input
+    is_whole_run = step.status == "completed" and step.has_input and "@" not in step.id
+    # An approval or a guardrail only edits an answer.
+    edited_ids = {message.id for message in step.removed if message.id}
+    answers = [item for item in step.messages if item.role == "assistant"]
+    return (is_node or is_whole_run) and any(item.id not in edited_ids for item in answers)
+
+
+def missing_notice(record: StepRecord, *, thread_has_records: bool) -> str:
+    """Return what to say of an answer whose record has no calls."""
+    if record.problem:
+        return f"The record of what the model was given cannot be read: {record.problem}."
+    return NOT_RECORDED if thread_has_records else NOT_RECORDING
+
+
+def summary_of(call: RecordedCall) -> CallSummary:
+    """Describe a call. This never raises: stored data is untrusted."""
+    try:
+        request = call.request()
+    except LostValueError as error:
+        return CallSummary(call.node, str(error), is_readable=False)
+    size_chars = size_of(part for part in call.parts if part.kind in _REQUEST_KINDS)
+    heading = (
+        f"{request.model or 'a model'}: {counted(len(request.messages), 'message')} and"
+        f" {counted(len(request.tools), 'tool')}, {counted(size_chars, 'character')}"
+    )
+    changes_heading, changes = _changes_since_previous(call, request)
+    return CallSummary(
+        call.node,
+        heading,
+        differences=tuple(_differences(call, request, _EXAMPLES_SHOWN)),
+        all_differences=tuple(_differences(call, request, None)),
+        changes_heading=changes_heading,
+        changes=changes,
+    )
+
+
+# -- Differences from the thread
+
+
+def _differences(call: RecordedCall, request: ModelRequest, limit: int | None) -> Iterator[Line]:
+    if call.differences is None:
+        yield Line("thread", "not compared, because the graph's state had no list of messages")
+        return
+    for kind, count in call.differences.items():
+        examples = [part for part in call.parts if part.kind == kind]
+        # What the user said matters most, so it is the last to be left out.
+        ranked = sorted(range(len(examples)), key=lambda n: not examples[n].text.startswith("user"))
+        shown = [examples[index] for index in sorted(ranked[:limit])]
+        for example in shown:
+            if kind == "changed":
+                yield Line(kind, f"from {example.head}")
+                yield Line("", f"to   {example.text}")
+            else:
+                yield Line(kind, example.text)
+        if count > len(shown):
+            yield Line(kind, f"and {count - len(shown):,} more")
+    if "quoted" in call.differences:
+        yield Line("", "(a quoted message was sent only as text inside another one)")
+    if not call.differences.keys() - {"added"}:
+        yield Line("sent", "every message that the thread had then")
+    for message in request.messages:
+        if as_dict(message.get("additional_kwargs")).get("lc_source") == "summarization":
+            text = _shortened(" ".join(text_of(message["content"]).split()), 2 * _WIDTH)
+            yield Line("summary", f"in place of earlier messages: {text}")
+
+
+# -- Changes since the node's previous call
+
+
+def _changes_since_previous(
+    call: RecordedCall, request: ModelRequest
+) -> tuple[str, tuple[Line, ...]]:
+    if call.previous is None:
+        return "", ()
+    try:
+        previous = call.previous.request()
+    except LostValueError as error:
+        return f"not compared with this node's previous call, because {error}", ()
+    changes = (
+        *_first_difference("prompt", _prompt(call.previous, previous), _prompt(call, request)),
+        *_tool_changes(previous.tools, request.tools),
+        *_setting_changes(previous, request),
+    )
+    if not changes:
+        return "same prompt, tools and settings as in this node's previous call", ()
+    return "changed since this node's previous call:", changes
+
+
+def _prompt(call: RecordedCall, request: ModelRequest) -> list[str]:
+    """Return the lines of the system messages or, if there are none, of the added messages."""
+    prompt = [message for message in request.messages if message.get("type") == "system"]
+    if not prompt:
+        added = {part.head for part in call.parts if part.kind == "added"}
+        prompt = [item for position, item in enumerate(request.messages) if str(position) in added]
+    if not prompt and call.differences is None:
+        prompt = request.messages
+    return "\n".join(text_of(message["content"]) for message in prompt).splitlines()
+
+
+def _first_difference(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[Line]:
+    for number, (old_line, new_line) in enumerate(zip_longest(old, new), 1):
+        if old_line == new_line:
+            continue
+        common = commonprefix([old_line or "", new_line or ""])  # noqa: RUF071 - not paths
+        start = len(common) - _CONTEXT_CHARS if len(common) > _WIDTH // 2 else 0
+        yield Line(label, f"line {number} is the first that differs")
+        yield Line("", f"was: {_line_from(old_line, start)}")
+        yield Line("", f"now: {_line_from(new_line, start)}")
+        return
+
+
+def _line_from(line: str | None, start: int) -> str:
+    if line is None:
+        return "(no such line)"
+    return ("..." if start else "") + _shortened(line[start:].strip(), _WIDTH) or "(empty)"
+
+
+def _tool_changes(
+    old_tools: Sequence[Mapping[str, object]], new_tools: Sequence[Mapping[str, object]]
+) -> Iterator[Line]:
+    if old_tools == new_tools:
+        return
+    old = {tool_name(tool): tool for tool in old_tools}
+    new = {tool_name(tool): tool for tool in new_tools}
+    names_by_change = {
+        "added": [name for name in new if name not in old],
+        "removed": [name for name in old if name not in new],
+        "changed": [name for name in new if name in old and new[name] != old[name]],
+    }
+    for change, names in names_by_change.items():
+        if names:
+            yield Line("tools", _shortened(f"{change} {', '.join(names)}", _WIDTH))
+    for name in names_by_change["changed"][:1]:
+        yield from _first_difference("", tool_lines(old[name]), tool_lines(new[name]))
+    if not any(names_by_change.values()):
+        yield Line("tools", "the same names, in another order or number")
+
+
+def _setting_changes(previous: ModelRequest, request: ModelRequest) -> Iterator[Line]:
+    old, new = _all_settings(previous), _all_settings(request)
+    names = [name for name in {**new, **old} if old.get(name) != new.get(name)]
+    for name in names[:_CHANGES_SHOWN]:
+        was, now = old.get(name, "(not set)"), new.get(name, "(not set)")
+        common = commonprefix([was, now])  # noqa: RUF071 - not paths
+        start = len(common) - _CONTEXT_CHARS if len(common) > _WIDTH // 2 else 0
+        yield Line("settings", f"{name} was {_line_from(was, start)}, now {_line_from(now, start)}")
+    if len(names) > _CHANGES_SHOWN:
+        yield Line("settings", f"and {len(names) - _CHANGES_SHOWN} more")
+
+
+def _all_settings(request: ModelRequest) -> dict[str, str]:
+    settings = {name: as_text(value) for name, value in request.settings.items()}
+    return {"model": request.model, **settings, **dict.fromkeys(request.withheld, WITHHELD)}
+
+
+def _shortened(text: str, width: int) -> str:
+    return text if len(text) <= width else text[:width] + "..."

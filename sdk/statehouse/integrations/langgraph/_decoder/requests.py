@@ -1,0 +1,365 @@
+"""Reads what a step gave to its models, and the traceback of a failed step."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_text, plain
+from statehouse.conversations._threads.reading import read as read_conversation
+from statehouse.conversations.clients import for_both_clients
+from statehouse.conversations.model import Conversation, Placeholder, Step
+from statehouse.errors import LostValueError, TrimmedError
+from statehouse.integrations.langgraph._decoder.serialization import loads, message_of
+from statehouse.integrations.langgraph._format.layout import REQUESTS, unpack_records
+from statehouse.integrations.langgraph._format.requests import (
+    DIFFERENCE_KINDS,
+    REBUILT_CHARS_MAX,
+    STEP,
+    WITHHELD,
+    Calls,
+    Part,
+    chain_of,
+    record_number,
+    size_of,
+)
+from statehouse.integrations.langgraph._format.thread_ids import thread_agent
+from statehouse.models.state import Model, StateResult
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
+
+ANSWER_LOOKBACK_STEPS: Final = 16
+
+_REASONS: Final = {
+    "encrypted": "it is encrypted; pass the saver's serde to read_requests() to read it",
+    "erased": "it was erased",
+    "trimmed": "retention has trimmed it",
+    "malformed": "it is malformed",
+    "unsupported": "it has a serializer of its own; pass that serde to read_requests() to read it",
+}
+_NOT_STORED: Final = "it was too large, or could not be serialized"
+_BASE_IS_GONE: Final = "it builds on an earlier record, which was erased or deleted"
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRequest(Model):
+    """What LangChain gave to a chat model in one call. The model's class translates that further.
+
+    Attributes:
+        node: Where the call was made, such as `model`, or `tools > model` in a subgraph.
+        model: The model's name, or "" if its class reports none.
+        messages: The messages as dicts, which LangChain's models accept. Each has a `type`, such as
+            `human`, and a `content`.
+        tools: The tools, in the provider's format. A field that may hold a credential has the value
+            `<withheld>`.
+        settings: The other arguments, such as `temperature`.
+        withheld: The names of the settings whose values were not stored, such as `extra_headers`.
+    """
+
+    node: str
+    model: str
+    messages: list[dict[str, Any]]
+    tools: list[dict[str, Any]]
+    settings: dict[str, Any]
+    withheld: tuple[str, ...]
+
+    def lines(self) -> list[str]:
+        """Return the request as text for `diff`, without ids and the data of images."""
+        lines = [f"model: {self.model}"]
+        lines += [f"{name}: {as_text(value)}" for name, value in self.settings.items()]
+        lines += [f"{name}: {WITHHELD}" for name in self.withheld]
+        for tool in self.tools:
+            lines += ["", f"[tool definition {tool_name(tool)}]", *tool_lines(tool)]
+        for message in map(message_of, self.messages):
+            author = [message.role, message.name, "(error)" if message.is_error else ""]
+            lines += ["", f"[{' '.join(filter(None, author))}]"]
+            lines += [f"reasoning: {line}" for line in message.reasoning.splitlines()]
+            lines += message.text.splitlines()
+            lines += [f"calls {call}" for call in message.tool_calls]
+        return lines
+
+
+def tool_name(tool: Mapping[str, Any]) -> str:
+    """Return the name of a tool in any provider's format."""
+    function = tool.get("function") or tool.get("toolSpec")
+    fields = function if isinstance(function, dict) else tool
+    name = fields.get("name") or tool.get("server_label") or tool.get("type")
+    return as_text(name or next(iter(tool), ""))
+
+
+def tool_lines(tool: Mapping[str, Any]) -> list[str]:
+    """Return a tool's definition as indented JSON."""
+    return json.dumps(tool, indent=2, ensure_ascii=False).split("\n")
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedCall:
+    """One call of a step.
+
+    Attributes:
+        node: Where it was made.
+        parts: Its request, and examples of that request's differences from the thread.
+        problem: Why it cannot be read, or "".
+        differences: How many messages differ from the thread, by `DifferenceKind`. None if the
+            state had no messages.
+        previous: The call of the same node before it, if that is known and was asked for.
+    """
+
+    node: str
+    parts: Sequence[Part] = ()
+    problem: str = ""
+    differences: Mapping[str, int] | None = None
+    previous: RecordedCall | None = None
+
+    def request(self) -> ModelRequest:
+        """Decode the request.
+
+        Raises:
+            LostValueError: It cannot be read.
+        """
+        if self.problem:
+            raise LostValueError(f"the request cannot be read: {self.problem}")
+        try:
+            return _request_of(self.node, self.parts)
+        except MALFORMED_ERRORS:
+            raise LostValueError(f"the request cannot be read: {_REASONS['malformed']}") from None
+
+
+@dataclass(frozen=True, slots=True)
+class StepRecord:
+    """What was recorded of one step.
+
+    Attributes:
+        calls: Its latest calls of models, oldest first.
+        earlier_count: How many calls came before those.
+        traceback: Where it failed, or "".
+        problem: Why it cannot be read, or "".
+    """
+
+    calls: tuple[RecordedCall, ...] = ()
+    earlier_count: int = 0
+    traceback: str = ""
+    problem: str = ""
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether it has calls, or may have had some."""
+        return bool(self.calls or self.problem)
+
+
+@for_both_clients
+async def read_requests(
+    client: AsyncStatehouse, thread_id: str, step: Step | None = None, *, serde: Any = None
+) -> list[ModelRequest]:
+    """Read what a step gave to its chat models, if the saver had `record_requests=True`.
+
+    With an `AsyncStatehouse`, await the result. This function is provisional.
+
+    Args:
+        client: The client.
+        thread_id: The thread.
+        step: A step from `conversations.read`, also one of a subgraph. Defaults to the step that
+            wrote the thread's last answer.
+        serde: The saver's serializer, if that is not LangGraph's default, as with encryption.
+
+    Returns:
+        One request for each call, oldest first. Empty if none was recorded.
+
+    Raises:
+        LostValueError: A request was erased, trimmed or too large, or cannot be decoded.
+        NotFoundError: No step was given, and there is no such thread.
+    """
+    agent_id = thread_agent(thread_id)
+    if step is None:
+        page = await read_conversation(
+            client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
+        )
+        step = answering_step(page)
+    if step is None:
+        return []
+    record = await read_step_record(client, agent_id, step, serde=serde)
+    if record.problem:
+        raise LostValueError(f"the record of that step cannot be read: {record.problem}")
+    return [call.request() for call in record.calls]
+
+
+def nested_steps(steps: Iterable[Step]) -> Iterator[Step]:
+    """Yield steps in the order in which they ended: each follows those of its subgraphs."""
+    for step in steps:
+        for subgraph in step.subgraphs:
+            yield from nested_steps(subgraph.steps)
+        yield step
+
+
+def answering_step(page: Conversation) -> Step | None:
+    """Return the step that first wrote a page's last answer, which may be in a subgraph."""
+    answers = [message for message in page.messages if message.role == "assistant"]
+    if not answers:
+        return None
+    answer = answers[-1]
+    for step in nested_steps(page.steps):
+        # A subgraph's caller repeats the message, and a guardrail may edit it.
+        has_answer = answer.id and any(message.id == answer.id for message in step.messages)
+        if has_answer or step.id == answer.step_id:
+            return step
+    return None
+
+
+@for_both_clients
+async def has_records(client: AsyncStatehouse, agent_id: str) -> bool:
+    """Return whether a thread has any records now."""
+    return bool(await client.list_keys(agent_id, prefix=REQUESTS, limit=1, reverse=True))
+
+
+@for_both_clients
+async def read_step_record(
+    client: AsyncStatehouse,
+    agent_id: str,
+    step: Step,
+    *,
+    limit: int | None = None,
+    with_previous: bool = False,
+    serde: Any = None,
+) -> StepRecord:
+    """Read the record in a step's commit, with at most the last `limit` calls."""
+    source = Source(client, agent_id, step.commit_ts)
+    try:
+        events = client.replay(
+            agent_id, step.commit_ts, step.commit_ts, prefix=REQUESTS, preview_bytes=0
+        )
+        operations = [operation async for event in events for operation in event.operations]
+        written = [item for item in operations if record_number(item.key) and not item.deleted]
+        if any(operation.erased for operation in written):
+            return StepRecord(problem=_REASONS["erased"])
+        if not written:
+            return StepRecord()
+        reader = await _ChainReader.read(source, chain_of(written[-1].key), serde)
+    except TrimmedError:
+        return await _read_remaining(source, step, limit, serde)
+    return await reader.record_of(step, limit, with_previous=with_previous)
+
+
+async def _read_remaining(source: Source, step: Step, limit: int | None, serde: Any) -> StepRecord:
+    """Read the record of a step whose commit was trimmed. The newest chain outlives its commits."""
+    source = replace(source, commit_ts=(await source.client.head()).commit_ts)
+    keys = await source.keys(REQUESTS, limit=1, reverse=True)
+    if not keys:
+        return StepRecord()
+    reader = await _ChainReader.read(source, chain_of(keys[0]), serde)
+    if step.commit_ts < reader.first_commit_ts:
+        return StepRecord(problem=_REASONS["trimmed"])
+    return await reader.record_of(step, limit, with_previous=False)
+
+
+@dataclass(slots=True)
+class _ChainReader:
+    """The records of one chain as of one commit."""
+
+    source: Source
+    serde: Any
+    first_commit_ts: int = 0
+    _calls: Calls = field(default_factory=Calls)
+    _problems: dict[str, str] = field(default_factory=dict)
+    """Why a call cannot be rebuilt, by its id."""
+    _records: dict[tuple[str, int], Any] = field(default_factory=dict)
+    """The content of each record, or a `Placeholder`, by its step's id and its commit."""
+
+    @classmethod
+    async def read(cls, source: Source, chain: str, serde: Any) -> _ChainReader:
+        (rows,) = await source.read(source.prefix(chain))
+        reader = cls(source, serde, min((row.commit_ts for row in rows), default=0))
+        for row in rows:
+            if record_number(row.key):
+                with suppress(*MALFORMED_ERRORS):
+                    reader._add(row)
+        return reader
+
+    def _add(self, row: StateResult) -> None:
+        (packed,) = unpack_records([row])
+        name = packed.header[STEP], row.commit_ts
+        self._records[name] = Placeholder.of("malformed")
+        content = self._decode(packed.header["kind"], packed.data)
+        for call in () if isinstance(content, Placeholder) else content["calls"]:
+            if "edits" not in call:
+                self._problems[call["id"]] = _NOT_STORED
+                continue
+            try:
+                self._calls.add(call)
+            except LookupError:
+                self._problems[call["id"]] = _BASE_IS_GONE
+        self._records[name] = content
+
+    def _decode(self, kind: str, data: bytes) -> Any:
+        return loads(kind, data) if self.serde is None else self.serde.loads_typed((kind, data))
+
+    async def record_of(self, step: Step, limit: int | None, *, with_previous: bool) -> StepRecord:
+        content = self._records.get((step.id.partition("@")[0], step.commit_ts))
+        if content is None:
+            return StepRecord()
+        if isinstance(content, Placeholder):
+            return StepRecord(problem=_REASONS[content.reason])
+        stored_calls = content["calls"][-limit:] if limit else content["calls"]
+        calls = []
+        try:
+            for stored in stored_calls:
+                call = self._call(stored["id"], as_text(stored["node"]))
+                previous = await self._previous(stored) if with_previous else None
+                calls.append(replace(call, differences=_differences(stored), previous=previous))
+        except MALFORMED_ERRORS:
+            return StepRecord(problem=_REASONS["malformed"])
+        earlier_count = len(content["calls"]) - len(calls)
+        return StepRecord(tuple(calls), earlier_count, as_text(content.get("traceback")))
+
+    def _call(self, call_id: str, node: str) -> RecordedCall:
+        parts = self._calls.parts.get(call_id)
+        if parts is None:
+            return RecordedCall(node, problem=self._problems.get(call_id, _REASONS["erased"]))
+        return RecordedCall(node, parts)
+
+    async def _previous(self, stored: Mapping[str, Any]) -> RecordedCall | None:
+        if "previous" not in stored:
+            return None
+        node, reader = as_text(stored["node"]), self
+        match stored.get("previous_in"):
+            case [str(chain), int(commit_ts)] if chain.startswith(REQUESTS):
+                source = replace(self.source, commit_ts=min(commit_ts, self.source.commit_ts))
+                try:
+                    reader = await _ChainReader.read(source, chain, self.serde)
+                except TrimmedError:
+                    return RecordedCall(node, problem=_REASONS["trimmed"])
+        return reader._call(stored["previous"], node)  # noqa: SLF001  # of the same class
+
+
+def _differences(stored: Mapping[str, Any]) -> dict[str, int] | None:
+    counts = stored.get("differences")
+    if counts is None:
+        return None
+    return {kind: int(counts[kind]) for kind in DIFFERENCE_KINDS if kind in counts}
+
+
+def _request_of(node: str, parts: Sequence[Part]) -> ModelRequest:
+    if size_of(parts) > REBUILT_CHARS_MAX:
+        raise ValueError("too much text")
+    tools: list[dict[str, Any]] = []
+    messages: list[dict[str, Any]] = []
+    for kind, head, text in parts:
+        if kind == "tool":
+            tools.append(dict(_parse(head)))
+        elif kind == "message":
+            messages.append({"content": text} | _parse(head))
+        elif kind == "block":
+            block = _parse(head)
+            messages[-1]["content"].append(block | {"text": text} if text else block)
+    first = _parse(parts[0].head)
+    settings = {name: value for name, value in first["settings"].items() if value != WITHHELD}
+    withheld = tuple(name for name in first["settings"] if name not in settings)
+    return ModelRequest(node, as_text(first["model"]), messages, tools, settings, withheld)
+
+
+def _parse(head: str) -> Any:
+    return plain(json.loads(head))

@@ -1,0 +1,89 @@
+"""Notices each call of a chat model through LangChain's callback, and hands it to its run."""
+
+import logging
+from collections.abc import Mapping
+from contextvars import ContextVar
+from functools import cache
+from typing import Any
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import BaseMessage
+from langchain_core.tracers.context import register_configure_hook
+
+from statehouse.integrations.langgraph._runtime import context, runs
+from statehouse.integrations.langgraph._runtime.fences import run_of
+from statehouse.integrations.langgraph._runtime.pending_calls import ModelCall, PendingCalls
+from statehouse.integrations.langgraph._runtime.recorded_reads import stored_task
+from statehouse.integrations.langgraph._runtime.request_comparison import compare, thread_of
+from statehouse.integrations.langgraph._runtime.request_parts import request_parts
+
+
+class _Handler(BaseCallbackHandler):
+    """Ignores the calls of runs whose saver does not record."""
+
+    run_inline = True
+    ignore_llm = ignore_chain = ignore_agent = ignore_retriever = True
+    ignore_retry = ignore_custom_event = True
+
+    def on_chat_model_start(
+        self, serialized: dict[str, Any], messages: list[list[BaseMessage]], **given: Any
+    ) -> None:
+        innermost = context.current_task()
+        if innermost is None or (found := _recording_task(innermost)) is None:
+            return
+        task, pending = found
+        metadata = given.get("metadata") or {}
+        parameters = given.get("invocation_params") or {}
+        for request in messages:
+            call = ModelCall(stored_task(task), _node_name(innermost, metadata))
+            try:
+                parts = request_parts(serialized or {}, parameters, metadata, request)
+                if thread := thread_of(innermost, runs.input_names()):
+                    call.differences, examples = compare(thread, request)
+                    parts += examples
+                call.parts = parts
+            except Exception as error:  # A message can hold any object.
+                warn_of_dropped_record(type(error).__name__)
+            pending.add(call)
+
+
+def _recording_task(innermost: context.GraphTask) -> tuple[context.GraphTask, PendingCalls] | None:
+    """Return the nearest task whose saver records. A subagent may have no saver of its own."""
+    for task in (innermost, *innermost.callers):
+        # A worker keeps the context of the task that started it, while it serves other customers.
+        if not task.is_running:
+            return None
+        run = run_of(task)
+        if run is not None and run.calls is not None:
+            return task, run.calls
+    return None
+
+
+def _node_name(task: context.GraphTask, metadata: Mapping[str, Any]) -> str:
+    """Name the place of a call, such that its calls can be compared with each other.
+
+    All subagents of a deep agent run as `tools > model`, and its summaries are written in `model`.
+    So what LangChain says about the agent and the purpose is added: `tools > model (researcher)`.
+    """
+    names = [segment.partition(":")[0] for segment in task.path.split("|")]
+    path = " > ".join(name for name in names if not name.isdigit())
+    details = [metadata.get("lc_agent_name"), metadata.get("lc_source")]
+    detail = ", ".join(item for item in details if item and isinstance(item, str))
+    return f"{path} ({detail})" if detail else path
+
+
+@cache
+def warn_of_dropped_record(cause: str) -> None:
+    """Log, once for each cause, that a run went on without a record."""
+    logging.getLogger("statehouse").warning(
+        "a request to a model, or a traceback, was not recorded (%s). The run is not affected."
+        " This is logged once",
+        cause,
+    )
+
+
+@cache
+def follow_model_calls() -> None:
+    """Add the handler to all runs of this process that start from now on."""
+    handler = ContextVar("statehouse_model_calls", default=_Handler())  # noqa: B039
+    register_configure_hook(handler, inheritable=True)

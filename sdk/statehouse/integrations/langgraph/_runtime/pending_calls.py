@@ -1,0 +1,86 @@
+"""Holds the model calls of one run, until the saver commits each with the result of its step.
+
+They belong to the run and not to its thread. So what an abandoned run leaves behind is never
+committed by a later one, which may follow an erasure.
+"""
+
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from statehouse.integrations.langgraph._format.requests import Part, size_of
+from statehouse.integrations.langgraph._runtime.step_inputs import Task
+
+_HELD_CHARS_MAX: Final = 64 << 20
+"""A run with `durability="exit"` holds all its calls until it ends."""
+
+
+@dataclass(slots=True, eq=False)
+class ModelCall:
+    """One call of a chat model.
+
+    Attributes:
+        task: The task whose step has the call.
+        node: Where it was made, such as `model`, or `tools > model` in a subgraph.
+        parts: The request, followed by examples of its differences from the thread. Empty if the
+            request cannot be recorded.
+        differences: How many messages differ from the thread, by `DifferenceKind`. None if the
+            state had no messages.
+    """
+
+    task: Task
+    node: str
+    parts: list[Part] = field(default_factory=list)
+    differences: Mapping[str, int] | None = None
+
+
+class PendingCalls:
+    """The calls of a run that no commit has stored yet. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._calls: list[ModelCall] = []
+        self._parts: dict[Part, Part] = {}
+        """One copy of each part, because most of a request repeats the one before."""
+        self._size_chars = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._calls)
+
+    def add(self, call: ModelCall) -> None:
+        """Hold a call. If too much is held, it loses its request."""
+        with self._lock:
+            size_chars = size_of(part for part in call.parts if part not in self._parts)
+            if self._size_chars + size_chars > _HELD_CHARS_MAX:
+                call.parts = []
+            else:
+                self._size_chars += size_chars
+                call.parts = [self._parts.setdefault(part, part) for part in call.parts]
+            self._calls.append(call)
+
+    def of_task(self, ns: str, task_id: str) -> list[ModelCall]:
+        """Return the calls of a task in graph `ns`, and any that its subgraphs have left.
+
+        A node that hands over to its parent graph with a `Command` has no commit of its own.
+        """
+        with self._lock:
+            return [call for call in self._calls if call.task.id_in(ns) == task_id]
+
+    def of_checkpoint(self, ns: str, checkpoint_id: str) -> list[ModelCall]:
+        """Return the calls that led to a checkpoint, if their tasks get no commits of their own."""
+        calls = []
+        with self._lock:
+            for call in self._calls:
+                started_from = call.task.checkpoints.get(ns)
+                if call.task.is_deferred and started_from and started_from < checkpoint_id:
+                    calls.append(call)
+        return calls
+
+    def remove(self, calls: Sequence[ModelCall]) -> None:
+        """Forget calls that were committed or dropped."""
+        done = set(calls)
+        with self._lock:
+            self._calls = [call for call in self._calls if call not in done]
+            if not self._calls:
+                self._parts, self._size_chars = {}, 0

@@ -1,0 +1,181 @@
+"""Compares a request with the messages that its graph's state has at the time of the call.
+
+This happens when the call is recorded, because a reader could not do it later: with
+`durability="exit"`, or in a subgraph without a checkpointer, that state is never stored.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from os.path import commonprefix
+from typing import Any, Final, NamedTuple
+
+from langchain_core.messages import BaseMessage
+
+from statehouse.conversations._formats.content import as_dict, role_of, text_of
+from statehouse.integrations.langgraph._decoder.functional import PREVIOUS
+from statehouse.integrations.langgraph._decoder.serialization import (
+    MESSAGES,
+    is_message,
+    message_of,
+)
+from statehouse.integrations.langgraph._format.layout import START
+from statehouse.integrations.langgraph._format.requests import DIFFERENCE_KINDS, Part
+from statehouse.integrations.langgraph._runtime.context import GraphTask
+
+EXAMPLES_MAX: Final = 30
+"""Of each kind of difference. A thread may have thousands of messages that are no longer sent."""
+_PREVIEW_CHARS: Final = 160
+_CONTEXT_CHARS: Final = 30
+_SHORT_TEXT_CHARS: Final = 20
+
+
+class _Content(NamedTuple):
+    """What a message says, whichever form its blocks have."""
+
+    role: str
+    text: str
+    calls: tuple[Any, ...]
+
+    @classmethod
+    def of(cls, message: Any) -> "_Content":
+        if isinstance(message, BaseMessage):
+            fields = vars(message)
+            role = role_of(fields.get("role") or message.type.removesuffix("MessageChunk").lower())
+            calls = tuple((call["name"], call["args"]) for call in fields.get("tool_calls") or ())
+            return cls(role, text_of(message.content), calls)
+        plain = message_of(message)
+        calls = tuple((call.name, call.arguments) for call in plain.tool_calls)
+        return cls(plain.role, plain.text, calls)
+
+    def whole(self) -> str:
+        calls = [f"calls {name}({arguments})" for name, arguments in self.calls]
+        return "; ".join(filter(None, [self.text, *calls]))
+
+    def preview(self, start: int = 0) -> str:
+        text = self.whole()
+        shown = " ".join(text[start : start + _PREVIEW_CHARS].split())
+        is_cut = len(text) > start + _PREVIEW_CHARS
+        return f"{self.role}: {'...' if start else ''}{shown}{'...' if is_cut else ''}"
+
+
+def thread_of(task: GraphTask, input_names: Iterable[str]) -> list[Any]:
+    """Return `messages` from a task's state, or else the first other list of messages there."""
+    messages = task.state_value(MESSAGES)
+    if isinstance(messages, list) and messages:
+        return messages
+    for name in input_names:
+        if messages := _as_messages(task.state_value(name)):
+            return messages
+    # An `@entrypoint` has what its last run saved, and this run's input.
+    saved = _as_messages(task.state_value(PREVIOUS))
+    return [*saved, *_as_messages(task.state_value(START))]
+
+
+def _as_messages(value: Any) -> list[Any]:
+    value = as_dict(value).get(MESSAGES, value)
+    items = value if isinstance(value, list) else [value]
+    if all(isinstance(item, BaseMessage) or is_message(item) for item in items):
+        return items
+    return []
+
+
+def compare(
+    thread: Sequence[Any], sent: Sequence[BaseMessage]
+) -> tuple[dict[str, int], list[Part]]:
+    """Return how many messages differ, by `DifferenceKind`, and examples of each kind."""
+    unmatched, changed, unsent = _match_by_identity(thread, sent)
+    added, missing = _match_by_content(unmatched, list(map(_Content.of, unsent)))
+    other_texts = [content.text for _, content in added] + [new.text for _, new in changed]
+    quoted, not_sent = _split_quoted(missing, "\n".join(other_texts))
+
+    examples = []
+    for position, content in added[:EXAMPLES_MAX]:
+        examples.append(Part("added", str(position), content.preview()))
+    for old, new in changed[:EXAMPLES_MAX]:
+        common = commonprefix([old.whole(), new.whole()])  # noqa: RUF071 - these are not paths
+        start = len(common) - _CONTEXT_CHARS if len(common) > 2 * _CONTEXT_CHARS else 0
+        examples.append(Part("changed", old.preview(start), new.preview(start)))
+    examples += _examples("quoted", quoted) + _examples("not sent", not_sent)
+    counts = zip(DIFFERENCE_KINDS, map(len, (added, changed, quoted, not_sent)), strict=True)
+    return {kind: count for kind, count in counts if count}, examples
+
+
+def _match_by_identity(
+    thread: Sequence[Any], sent: Sequence[BaseMessage]
+) -> tuple[list[tuple[int, _Content]], list[tuple[_Content, _Content]], list[Any]]:
+    """Pair the messages that have the same id, or are the same object.
+
+    Returns:
+        The other sent messages with their positions, the pairs that differ, and the thread's other
+        messages.
+    """
+    indexes = {getattr(item, "id", None) or id(item): index for index, item in enumerate(thread)}
+    unsent = dict(enumerate(thread))
+    unmatched, changed = [], []
+    for position, message in enumerate(sent):
+        stored = unsent.pop(indexes.get(message.id or id(message), -1), None)
+        if stored is None:
+            unmatched.append((position, _Content.of(message)))
+        elif stored is not message:
+            old, new = _Content.of(stored), _Content.of(message)
+            if old != new:
+                changed.append((old, new))
+    return unmatched, changed, list(unsent.values())
+
+
+def _match_by_content(
+    sent: list[tuple[int, _Content]], thread: list[_Content]
+) -> tuple[list[tuple[int, _Content]], list[_Content]]:
+    """Take away the pairs that say the same, and return the rest of both lists.
+
+    An application may build new messages from the thread's. If a text is repeated, such as "yes",
+    the latest ones are paired, because applications drop the oldest messages.
+    """
+    if not (sent and thread):
+        return sent, thread
+    indexes: dict[tuple[str, str], deque[int]] = defaultdict(deque)
+    for index, content in enumerate(thread):
+        indexes[content.role, content.text].appendleft(index)
+    added, paired = [], set()
+    for position, content in reversed(sent):
+        candidates = indexes[content.role, content.text]
+        twin = next((index for index in candidates if thread[index] == content), None)
+        if twin is None:
+            added.append((position, content))
+        else:
+            candidates.remove(twin)
+            paired.add(twin)
+    return added[::-1], [content for index, content in enumerate(thread) if index not in paired]
+
+
+def _split_quoted(missing: list[_Content], text: str) -> tuple[list[_Content], list[_Content]]:
+    """Separate the messages that were pasted into a text from those that were not sent at all.
+
+    A short one, such as "no", can be in a prompt by chance. So it counts as not sent if there are
+    longer messages, and none of them was pasted.
+    """
+    found = [_is_quoted(content.text, text) for content in missing]
+    long_found = [
+        is_found
+        for content, is_found in zip(missing, found, strict=True)
+        if len(content.text) > _SHORT_TEXT_CHARS
+    ]
+    if long_found and not any(long_found):
+        return [], missing
+    quoted, not_sent = list[_Content](), list[_Content]()
+    for content, is_found in zip(missing, found, strict=True):
+        (quoted if is_found else not_sent).append(content)
+    return quoted, not_sent
+
+
+def _is_quoted(message_text: str, text: str) -> bool:
+    """Return whether a text has each line of a message. A template may indent or join them."""
+    if len(message_text) > 2 * len(text) or not message_text.strip():
+        return False
+    return all(line.strip() in text for line in message_text.splitlines())
+
+
+def _examples(kind: str, contents: list[_Content]) -> list[Part]:
+    """Return the first few in their order. What the user said takes precedence over the rest."""
+    ranked = sorted(range(len(contents)), key=lambda index: contents[index].role != "user")
+    return [Part(kind, "", contents[index].preview()) for index in sorted(ranked[:EXAMPLES_MAX])]

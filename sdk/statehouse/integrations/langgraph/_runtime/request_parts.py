@@ -1,0 +1,152 @@
+"""Turns the arguments of a call of a chat model into the parts that are stored.
+
+A setting can hold a credential under any name, even inside a URL. So its value is stored only if
+its name is on a list, and otherwise only the name is.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from langchain_core.messages import BaseMessage
+from langchain_core.tools import BaseTool
+from langchain_core.utils.function_calling import convert_to_openai_tool
+from pydantic import BaseModel
+
+from statehouse.integrations.langgraph._format.requests import WITHHELD, Part
+
+_SAFE_SETTINGS: Final = frozenset(
+    # Sampling.
+    {"temperature", "top_p", "top_k", "min_p", "seed", "n", "candidate_count"}
+    | {"frequency_penalty", "presence_penalty", "repetition_penalty"}
+    | {"logit_bias", "logprobs", "top_logprobs"}
+    # The length and the form of the answer.
+    | {"max_tokens", "max_completion_tokens", "max_output_tokens", "stop", "stop_sequences"}
+    | {"response_format", "output_config", "output_format", "text", "verbosity", "modalities"}
+    | {"response_mime_type", "response_schema", "response_json_schema", "include"}
+    # Reasoning.
+    | {"reasoning", "reasoning_effort", "effort", "thinking", "thinking_budget", "thinking_level"}
+    # Tools.
+    | {"tool_choice", "parallel_tool_calls", "strict", "max_tool_calls"}
+    # What the provider does with the context.
+    | {"context_management", "truncation", "cache_control", "prompt_cache_options", "store"}
+    | {"instructions", "previous_response_id", "betas", "service_tier", "inference_geo"}
+)
+_SAFE_TOOL_FIELDS: Final = frozenset(
+    # The application's tools, in the formats of OpenAI, Anthropic, Google and Bedrock.
+    {"type", "name", "description", "function", "parameters", "input_schema", "input_examples"}
+    | {"strict", "cache_control", "defer_loading", "function_declarations", "toolSpec"}
+    # Tools that the provider runs.
+    | {"server_label", "mcp_server_name", "allowed_tools", "require_approval", "max_uses"}
+    | {"allowed_domains", "blocked_domains", "search_context_size", "max_num_results"}
+)
+_MODEL_NAMES: Final = ("model", "model_name", "model_id")
+_NOT_SETTINGS: Final = frozenset(
+    {*_MODEL_NAMES, "_type", "tools", "model_kwargs", "ls_structured_output_format"}
+    # These decide how a request is sent, and not what it says.
+    | {"stream", "streaming", "stream_usage", "max_retries", "timeout", "default_request_timeout"}
+)
+_CONSTRUCTOR_SETTINGS: Final = (
+    "stop_sequences",
+    "betas",
+    "context_management",
+    "mcp_servers",
+    "container",
+    "inference_geo",
+)
+"""`ChatAnthropic` sends these, but reports them only among the arguments of its constructor."""
+
+_MESSAGE_FIELDS: Final = (
+    *("role", "id", "name", "tool_call_id"),
+    *("tool_calls", "invalid_tool_calls", "additional_kwargs"),
+)
+"""Not `artifact`, which no model sees."""
+_ORIGIN_FIELDS: Final = ("id", "model_provider", "output_version")
+"""In `response_metadata`: these decide how a model's class translates an earlier response."""
+
+
+def request_parts(
+    serialized: Mapping[str, Any],
+    parameters: Mapping[str, Any],
+    metadata: Mapping[str, Any],
+    messages: Sequence[BaseMessage],
+) -> list[Part]:
+    """Return a request's parts, given the arguments of `on_chat_model_start`."""
+    names = (*(parameters.get(name) for name in _MODEL_NAMES), metadata.get("ls_model_name"))
+    model = next((name for name in names if name and isinstance(name, str)), "")
+    head = {"model": model, "settings": _settings(serialized, parameters)}
+    parts = [Part("settings", _to_json(head))]
+    for tool in parameters.get("tools") or ():
+        parts.append(Part("tool", _to_json(_tool(tool))))
+    for message in messages:
+        parts += _message_parts(message)
+    return parts
+
+
+def _settings(serialized: Mapping[str, Any], parameters: Mapping[str, Any]) -> dict[str, Any]:
+    constructor = serialized.get("kwargs") or {}
+    given = {name: constructor.get(name) for name in _CONSTRUCTOR_SETTINGS}
+    for source in (parameters.get("model_kwargs") or {}, parameters):
+        given.update((name, value) for name, value in source.items() if value is not None)
+    if given.get("stop"):  # The argument of a call replaces that of the constructor.
+        del given["stop_sequences"]
+
+    settings = {}
+    for name, value in sorted(given.items()):
+        if value is not None and name not in _NOT_SETTINGS:
+            settings[name] = value if name in _SAFE_SETTINGS else WITHHELD
+    schema = settings.get("response_format")
+    if isinstance(schema, type) and issubclass(schema, BaseModel):
+        described = {"name": schema.__name__, "schema": schema}
+        settings["response_format"] = {"type": "json_schema", "json_schema": described}
+    return settings
+
+
+def _tool(tool: Any) -> Any:
+    if isinstance(tool, BaseTool):
+        tool = convert_to_openai_tool(tool)
+    if not isinstance(tool, Mapping):
+        return {"type": _type_name(tool)}
+    return {name: value if name in _SAFE_TOOL_FIELDS else WITHHELD for name, value in tool.items()}
+
+
+def _message_parts(message: BaseMessage) -> Iterator[Part]:
+    """Yield a message, and then each of its blocks. One of those often changes alone."""
+    fields, content = vars(message), message.content
+    # A streamed answer has the type `AIMessageChunk`.
+    head = {"type": message.type.removesuffix("MessageChunk").lower()}
+    head.update((name, fields[name]) for name in _MESSAGE_FIELDS if fields.get(name))
+    if fields.get("status") == "error":
+        head["status"] = "error"
+    response = message.response_metadata
+    origin = {name: response[name] for name in _ORIGIN_FIELDS if name in response}
+    extras = {"response_metadata": origin} if origin else {}
+    if isinstance(content, str):
+        yield Part("message", _to_json(head | extras), content)
+        return
+    yield Part("message", _to_json({**head, **extras, "content": []}))
+    for block in content:
+        if isinstance(block, dict) and isinstance(block.get("text"), str):
+            yield Part("block", _to_json(block | {"text": ""}), block["text"])
+        else:
+            yield Part("block", _to_json(block))
+
+
+def _type_name(value: Any) -> str:
+    return f"<{type(value).__name__}>"
+
+
+def _described(value: Any) -> Any:
+    """Describe an object that is not JSON. Its `repr` could have a key, as that of a client has."""
+    if isinstance(value, type) and issubclass(value, BaseModel):
+        return value.model_json_schema()
+    if isinstance(value, str):
+        return str.__str__(value)[:]  # A subclass, such as that of `message.text`.
+    return _type_name(value)
+
+
+_encoder: Final = msgspec.json.Encoder(enc_hook=_described)
+
+
+def _to_json(value: Any) -> str:
+    return _encoder.encode(value).decode()
