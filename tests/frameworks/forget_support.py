@@ -1,5 +1,8 @@
 """Helpers for the tests of forgetting a customer."""
 
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
 CONFIRMED = ("--yes", "--reason", "request 4711")
 JSON = (*CONFIRMED, "-o", "json")
 EMAIL = "ada@example.com"
@@ -9,6 +12,20 @@ def names(report, *states):
     if isinstance(report, dict):
         return sorted(item["name"] for state in states for item in report[state])
     return sorted(item.name for item in report.having(*states))
+
+
+def write_in_run(client, thread, namespace, text, key="note", **metadata):
+    """Run a turn that stores a text in a memory, and not in its thread."""
+
+    def remember(state, store):
+        store.put(namespace, key, {"text": text})
+
+    graph = StateGraph(MessagesState).add_node(remember).add_edge(START, "remember")
+    graph.compile(StatehouseSaver(client), store=StatehouseStore(client)).invoke(
+        {"messages": ["Hi"]},
+        {"configurable": {"thread_id": thread}, "metadata": metadata},
+        durability="exit",
+    )
 
 
 def history_of(client):

@@ -226,8 +226,15 @@ def test_a_proposal_says_that_other_threads_wrote_the_memory_too(client):
     chat(client, "t", "u1", elsewhere="shared")
     chat(client, "t2", "u1", elsewhere="own")
     chat(client, "other", "u2", elsewhere="shared")
+    chat(client, "t3", "u1", elsewhere="unclear")
+    chat(client, "anonymous", "u3", elsewhere="unclear", is_named=False)
     proposed = plan_of(client, "user_id=u1").having("proposed")
-    assert [item.name for item in proposed if "other thread" in item.why] == ["tips/shared"]
+    assert {item.name: item.why.partition("; it also has ")[2] for item in proposed} == {
+        "memories/u1/note": "",
+        "tips/own": "",
+        "tips/shared": "versions of user_id=u2",
+        "tips/unclear": "versions of 1 other thread(s)",
+    }
 
 
 def test_a_forgotten_threads_id_works_after_a_restart(tmp_path):

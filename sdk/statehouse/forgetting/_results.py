@@ -23,12 +23,15 @@ class Item(Model):
             have copied values.
         why: Why it was proposed, or why it is not erased, in words. May be empty.
         forks: For a selected or shared item, the forks that would be erased with it.
+        other_writers: For a proposed memory or namespace, the other customers who are known to
+            have written there, such as `user_id=u2`.
     """
 
     name: str
     kind: str
     why: str
     forks: tuple[str, ...]
+    other_writers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +50,10 @@ class Report(Model):
         gaps: The names of what could not be examined, accepted or not, by the kinds of `accept=`.
         findings: The names of the places in which a text of `check=` remains, or would remain.
         waiting: The members that have not confirmed that they cleared their disks.
+        unlinked: The names of the remaining memories that were written outside any thread, as by
+            a web route. They are no problem, but only a name or `check=` shows whose they are.
+        imported_for_others: How many imported memories are taken to be other users', judging only
+            by their names and by `check=`.
     """
 
     problems: tuple[str, ...]
@@ -59,6 +66,8 @@ class Report(Model):
     gaps: dict[str, tuple[str, ...]]
     findings: tuple[str, ...]
     waiting: tuple[str, ...]
+    unlinked: tuple[str, ...] = ()
+    imported_for_others: int = 0
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -85,10 +94,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
     """Return the part of a working report that programs can rely on."""
 
     def items(state: model.ItemState) -> tuple[Item, ...]:
-        return tuple(
-            Item(name=item.name, kind=item.kind, why=item.why, forks=item.forks)
-            for item in report.having(state)
-        )
+        return tuple(_public_item(item) for item in report.having(state))
 
     findings = report.check.findings if report.check else ()
     return Report(
@@ -102,4 +108,16 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         gaps={gap.kind: gap.names for gap in report.gaps},
         findings=tuple(finding.name for finding in findings),
         waiting=report.waiting,
+        unlinked=report.unlinked,
+        imported_for_others=report.imported_for_others,
+    )
+
+
+def _public_item(item: model.Item) -> Item:
+    return Item(
+        name=item.name,
+        kind=item.kind,
+        why=item.why,
+        forks=item.forks,
+        other_writers=tuple(user.condition for user in item.other_writers),
     )

@@ -20,6 +20,8 @@ class MemoryVersion(Model):
         origin: With `unattributed`, what wrote it: a `script` outside any thread, a `lost-thread`
             that can no longer be read, or an `import`. A `named-import` is in a namespace of which
             one label is the id of a known user.
+        users: The ids of the users that the writing run named, as attributes have them. They
+            outlast the thread, and are empty unless `is_readable`.
     """
 
     agent_id: str
@@ -28,3 +30,4 @@ class MemoryVersion(Model):
     is_readable: bool
     threads: tuple[str, ...]
     origin: Literal["", "script", "import", "named-import", "lost-thread"]
+    users: tuple[str, ...]

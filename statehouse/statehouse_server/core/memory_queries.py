@@ -28,3 +28,4 @@ class MemoryVersion(NamedTuple):
     is_readable: bool
     threads: tuple[str, ...] = ()
     origin: Origin = ""
+    users: tuple[str, ...] = ()

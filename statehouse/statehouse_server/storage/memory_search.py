@@ -58,6 +58,15 @@ def _details_of(row: bytes) -> langgraph_layout.MemoryDetails | None:
     return langgraph_layout.memory_details(codec.attachment_of(codec.record_value(row)))
 
 
+def _users_of(row: bytes) -> tuple[str, ...]:
+    """Returns the users of the run that wrote a version, as valid UTF-8."""
+    details = _details_of(row)
+    if details is None:
+        return ()
+    # Any client may write the attachment, whose JSON can hold a lone surrogate.
+    return tuple(user.encode(errors="replace").decode() for user in details.users)
+
+
 def _threads_of(rows: Rows, record: bytes) -> tuple[str, ...]:
     """Returns the thread that wrote a version, and its caller if it is a subagent's."""
     commit_ts, _ = decode_record_suffix(record)
@@ -152,7 +161,9 @@ class MemorySearch:
         _, agent_id, key = names(record[:-SUFFIX_BYTES])
         commit_ts, _ = decode_record_suffix(record)
         threads = _threads_of(self._rows, record)
-        return MemoryVersion(agent_id, key, commit_ts, self._is_readable(record, row), threads)
+        is_readable = self._is_readable(record, row)
+        users = _users_of(row) if is_readable else ()
+        return MemoryVersion(agent_id, key, commit_ts, is_readable, threads, users=users)
 
     def _is_readable(self, record: bytes, row: bytes) -> bool:
         agent = agent_of(record)

@@ -10,7 +10,7 @@ kinds of evidence tie one to a customer:
 Names and the metadata of commits are never erased, so the first and the last still work after the
 thread or the memory has been erased.
 
-The node indexes all three, so no search here reads another customer's memories.
+The node indexes all three, so the searches here read only the memories that have such a tie.
 """
 
 from collections.abc import AsyncIterator, Collection, Mapping
@@ -74,33 +74,42 @@ async def may_be_mistyped(
 ) -> bool:
     """Return whether a name that never existed may be a typo, rather than just unused.
 
-    A customer without memories has no `memories/u1`, but other customers have created its parent.
-    Nobody else creates anything from the customer's id on, so the parent that counts for
-    `users/u1/notes` is `users`, and `u1/notes` needs none. A typo after the id hides nothing,
-    because `named_after` finds all that is below the id.
+    A typo in a name with the customer's id hides nothing, because `named_after` finds the real
+    name. Any other name is suspect if its parent never existed either: a customer without memories
+    has no `memories/user-u1`, but other customers have created `memories`.
     """
     labels = store_layout.parse_namespace(name)
-    for depth, label in enumerate(labels):
-        if label in customer_ids:
-            return depth > 0 and not await _namespace_existed(client, labels[:depth])
+    has_customers_id = any(label in customer_ids for label in labels)
+    if has_customers_id or len(labels) == 1:
+        return False
     return not await _namespace_existed(client, labels[:-1])
 
 
-async def is_customers_namespace(
+async def is_unused_name_of_customer(
     client: AsyncStatehouse, name: str, customer_ids: Collection[str]
 ) -> bool:
-    """Return whether a name is the customer's id below a known namespace, as `memories/u1` is."""
+    """Return whether a name has the customer's id, and there is nothing to erase under it.
+
+    That is so for `memories/u1` and `google-adk/shop/u1` if u1 has no memories and no ADK state.
+    """
+    if adk_user_of(name) in customer_ids:
+        return True  # If it had a value, `named_after` would have made it a proposal.
     try:
         labels = store_layout.parse_namespace(name)
     except InvalidRequestError:  # It may be the name of a thread.
         return False
-    ends_with_id = bool(labels) and labels[-1] in customer_ids
-    return ends_with_id and await _namespace_existed(client, labels[:-1])
+    if len(labels) < 2 or not any(label in customer_ids for label in labels):
+        return False
+    for removed in (False, True):
+        if name in await client.list_agents(prefix=name, removed=removed, limit=1):
+            return False
+    for item in await resolve_name(client, name):
+        if await readable_versions(client, item.address):
+            return False
+    return True
 
 
 async def _namespace_existed(client: AsyncStatehouse, labels: store_layout.Namespace) -> bool:
-    if not labels:
-        return False
     address = _namespace_address(labels)
     # One live key settles it, whereas a dry run would count the memories of all customers.
     if await client.list_keys(address.agent_id, prefix=address.prefix, limit=1):
@@ -159,17 +168,25 @@ def _address_named_after(match: MemoryVersion, customer_ids: Collection[str]) ->
     return None
 
 
-async def memories_at(client: AsyncStatehouse, address: Address) -> list[Address]:
-    """Return the memories at an address that still have a value at some point in history."""
+def is_named_after(memory: Address, user_id: str) -> bool:
+    """Return whether a label of a memory's namespace, or its own key, is a user's id."""
+    labels, item_key = store_layout.item_names(memory.agent_id, memory.key, {})
+    return any(attribute_value(part) == user_id for part in (*labels, item_key))
+
+
+async def memories_at(
+    client: AsyncStatehouse, address: Address
+) -> dict[Address, list[MemoryVersion]]:
+    """Return the memories at an address that have readable versions, and those versions."""
     if not address.is_in_store:
         # ADK's state or memory of a user is one agent, which is decided as a whole.
         dry_run = await client.erase(**address.erase_scope(), dry_run=True)
-        return [address] if dry_run.key_count else []
-    found = set()
-    for version in await _writes_at(client, address):
-        if version.is_readable and version.agent_id == address.agent_id:
-            found.add(address_of(version))
-    return sorted(found)
+        return {address: []} if dry_run.key_count else {}
+    found: dict[Address, list[MemoryVersion]] = {}
+    for version in await readable_versions(client, address):
+        if version.agent_id == address.agent_id:
+            found.setdefault(address_of(version), []).append(version)
+    return dict(sorted(found.items()))
 
 
 # -- By the user of the run that wrote them --------------------------------------------------------
@@ -203,7 +220,11 @@ async def threads_that_wrote(
     for version in await _writes_at(client, address):
         if not _is_after_erasure(version.commit_ts, erased_at):
             names.update(version.threads)
+    return await agents_of_threads(client, names)
 
+
+async def agents_of_threads(client: AsyncStatehouse, names: Collection[str]) -> list[str]:
+    """Return the agents of the threads that have these names in the metadata of commits."""
     agent_ids = []
     for name in sorted(names):
         if len(name) < store_layout.WRITER_NAME_CHARS_MAX:
@@ -294,6 +315,11 @@ def _readable_writes(event: ReplayEvent) -> list[Address]:
 def address_of(version: MemoryVersion) -> Address:
     """Return the address of the memory that has a version."""
     return Address(version.agent_id, key=version.key)
+
+
+async def readable_versions(client: AsyncStatehouse, address: Address) -> list[MemoryVersion]:
+    """Return the versions at an address that still have a value, even of a key since deleted."""
+    return [version for version in await _writes_at(client, address) if version.is_readable]
 
 
 async def _writes_at(client: AsyncStatehouse, address: Address) -> list[MemoryVersion]:

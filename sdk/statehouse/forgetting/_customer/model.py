@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.models.state import Model
@@ -270,6 +271,7 @@ class Item:
         forks: The agents in which the same keys are erased with it.
         key_count: The keys that have a value at some point in history, also in those forks.
         is_shared: Whether it was selected, but held back because it is someone else's too.
+        other_writers: For a proposed memory, the other customers whose runs wrote it.
     """
 
     kind: ItemKind
@@ -280,6 +282,7 @@ class Item:
     forks: tuple[str, ...] = ()
     key_count: int = 0
     is_shared: bool = False
+    other_writers: tuple[User, ...] = ()
 
     @property
     def name(self) -> str:
@@ -320,6 +323,7 @@ class Item:
             "why": self.why,
             "group": self.group,
             "forks": list(self.forks),
+            "other_writers": [user.condition for user in self.other_writers],
         }
         return {name: value for name, value in fields.items() if value}
 

@@ -19,8 +19,10 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
+from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
@@ -39,6 +41,7 @@ from statehouse.forgetting._customer.model import (
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.pydantic_ai.layout import shared_store_problem, shared_stores
+from statehouse.models.memories import MemoryVersion
 from statehouse.models.retention import ErasureStatus
 
 _RELATION_DESCRIPTIONS: Final = {
@@ -150,10 +153,10 @@ class Planner:
     async def _named_memories(self, name: str) -> list[Item]:
         """Return what a name stands for. If it is missing, the threads are still to be erased."""
         if items := await memories.resolve_name(self._client, name):
-            labels = store_layout.parse_namespace(name)
-            if self._request.filter and not self._request.names_customer(labels):
-                return await self._with_namespace_proposed(items)
-            return items
+            if not self._request.filter:
+                return items
+            judged = [await self._proposed_if_doubtful(item, name) for item in items]
+            return [item for item in judged if item is not None]
         if not self._request.filter:
             raise NotFoundError(
                 f"there is no memory or memory namespace {name}, so nothing was erased; check its"
@@ -166,23 +169,55 @@ class Planner:
             )
         return []
 
-    async def _with_namespace_proposed(self, items: list[Item]) -> list[Item]:
-        """Make a namespace without the customer's id a proposal, or leave it out if it is empty.
+    async def _proposed_if_doubtful(self, named: Item, name: str) -> Item | None:
+        """Make a named memory or namespace a proposal if it may be someone else's too.
 
-        It may be everyone's, as `memories` is. But it cannot be rejected, because LangGraph allows
-        no period in a label, so `memories/ada@example_com` may be that of `ada@example.com`.
+        It may be if another customer wrote there: `memories/1` has user 1's id, but may be the
+        namespace of organization 1. So may a namespace without the customer's id, such as
+        `memories`. That cannot be rejected, because LangGraph allows no period in a label, so
+        `memories/ada@example_com` may be that of `ada@example.com`. If it is empty, the result is
+        None.
         """
-        result = []
-        for item in items:
-            if not item.is_memory_namespace:
-                result.append(item)
-            elif count := _key_count(await self._dry_run(item)):
-                why = (
-                    f"the labels of this namespace do not identify the customer, so its {count:,}"
-                    " item(s) may be other customers'"
-                )
-                result.append(replace(item, state="proposed", why=why))
-        return result
+        versions = await memories.readable_versions(self._client, named.address)
+        others = await self._other_writers(versions)
+        if not named.is_memory_namespace:
+            if not others:
+                return named
+            why = f"{describe_users(others)} wrote it, so it may be another customer's"
+            return replace(named, state="proposed", why=why, other_writers=tuple(others))
+
+        if others:
+            doubt = f"{describe_users(others)} wrote in this namespace"
+        elif self._request.names_customer(store_layout.parse_namespace(name)):
+            return named
+        else:
+            doubt = "the labels of this namespace do not identify the customer"
+        count = _key_count(await self._dry_run(named))
+        if not count:
+            return None
+        why = f"{doubt}, so its {count:,} item(s) may be other customers'"
+        return replace(named, state="proposed", why=why, other_writers=tuple(others))
+
+    async def _other_writers(self, versions: Iterable[MemoryVersion]) -> list[User]:
+        """Return the other customers whose runs wrote some versions of memories.
+
+        The users that a version records decide, because they are still there after its thread has
+        expired. If it has none, or the filter names no user to compare them with, its thread does.
+        """
+        own_users = user_conditions(self._request.filter)
+        own_ids = {attribute_value(user_id) for user_id in own_users.values()}
+        others: set[User] = set()
+        thread_names: set[str] = set()
+        for version in versions:
+            if not (own_users and version.users):
+                thread_names.update(version.threads)
+            elif own_ids.isdisjoint(version.users):
+                # A version records only ids, and any name for users finds an id under all of them.
+                others.update(User(min(own_users), user_id) for user_id in version.users)
+        for agent_id in await memories.agents_of_threads(self._client, thread_names):
+            with self._noting_denial():
+                others.update(await self._threads.other_customers_of(agent_id))
+        return sorted(others)
 
     async def _may_be_mistyped(self, now: datetime) -> bool:
         """Return whether a filter that matches nothing may have missed the customer's threads.
@@ -292,19 +327,35 @@ class Planner:
 
     # -- Proposals ---------------------------------------------------------------------------------
 
-    def _propose(self, kind: ItemKind, address: Address, *, why: str, group: str = "") -> None:
-        self._new_proposals.append(Item(kind, address, why=why, group=group, state="proposed"))
+    def _propose(self, kind: ItemKind, address: Address, *, why: str) -> None:
+        self._new_proposals.append(Item(kind, address, why=why, state="proposed"))
 
     async def _propose_customers_memories(self, named: list[Item]) -> None:
         """Propose the memories that have the customer's id in their name, or from their run."""
         customer_ids = self._request.customer_ids
         for own in await memories.named_after(self._client, customer_ids):
             _reject_parent_namespace(own, named)
-            for address in await memories.memories_at(self._client, own):
-                why = "its name has the customer's id"
-                self._propose("memory", address, why=why, group=own.name)
+            for address, versions in (await memories.memories_at(self._client, own)).items():
+                await self._propose_by_name(address, versions, group=own.name)
         for address in await memories.written_for_users(self._client, customer_ids):
             self._propose("memory", address, why="a run of the customer wrote it")
+
+    async def _propose_by_name(
+        self, address: Address, versions: list[MemoryVersion], *, group: str
+    ) -> None:
+        """Propose a memory whose name has the customer's id, unless that is a coincidence.
+
+        If user 2 wrote `memories/1/2/home`, the 1 is something else, such as their organization.
+        """
+        others = await self._other_writers(versions)
+        is_someone_elses = any(memories.is_named_after(address, user.id) for user in others)
+        if is_someone_elses and address.name not in self._request.erase:
+            return
+        why = "its name has the customer's id"
+        if others:
+            why += f", but {describe_users(others)} wrote it"
+        item = Item("memory", address, why=why, group=group, state="proposed")
+        self._new_proposals.append(replace(item, other_writers=tuple(others)))
 
     def _propose_copies(self, item: Item, dry_run: ErasureStatus) -> None:
         """Propose the ancestors, forks and merge partners that the item's erasure leaves."""
@@ -435,12 +486,17 @@ class Planner:
                 own_threads.update(item.agent_ids)
 
         for address, item in self._items.items():
-            # A memory with a group is in the customer's own namespace, whoever wrote it.
-            if item.kind != "memory" or item.state != "proposed" or item.group:
+            has_known_writers = item.group or item.other_writers
+            if item.kind != "memory" or item.state != "proposed" or has_known_writers:
                 continue
-            others = set(await memories.threads_that_wrote(self._client, address)) - own_threads
-            if others:
-                why = f"{item.why}; it also has versions of {len(others):,} other thread(s)"
+            versions = await memories.readable_versions(self._client, address)
+            if self._request.filter and (others := await self._other_writers(versions)):
+                why = f"{item.why}; it also has versions of {describe_users(others)}"
+                self._items[address] = replace(item, why=why, other_writers=tuple(others))
+                continue
+            names = {name for version in versions for name in version.threads}
+            if threads := set(await memories.agents_of_threads(self._client, names)) - own_threads:
+                why = f"{item.why}; it also has versions of {len(threads):,} other thread(s)"
                 self._items[address] = replace(item, why=why)
 
     # -- The report --------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ id in their name, what the selected threads wrote, the threads that wrote the se
 (`memories.py`), and the copies that forks and merges made. Only the operator moves an item out of
 `proposed` or `shared`. An accepted proposal is selected, so the plan follows its writes in turn,
 until nothing new appears. Beside a filter, a named namespace is certain only if one of its labels
-is the customer's id.
+is the customer's id, and nothing named is certain if another customer's run wrote there.
 
 `forget` erases the selected items that the operator saw in a preview. Its report does not come from
 that work. It is a second plan, in which the node reads back each erasure, and in which anything
@@ -200,7 +200,7 @@ async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -
     """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
     for name in _unknown_names_to_erase(plan):
         # A script passes `--erase memories/$USER_ID` for a customer without memories too.
-        if await memories.is_customers_namespace(client, name, plan.request.customer_ids):
+        if await memories.is_unused_name_of_customer(client, name, plan.request.customer_ids):
             continue
         raise InvalidRequestError(
             f"{name} is not proposed, so nothing was erased. If it is this customer's"

@@ -249,6 +249,23 @@ class ThreadSelector:
         history = await self.history_of(agent_id)
         return users_in(history.values)
 
+    async def other_customers_of(self, agent_id: str) -> list[User]:
+        """Return whom a thread has belonged to, except the customer that the filter names."""
+        values = (await self.history_of(agent_id)).values
+        if self._wanted_users:
+            own_ids = {attribute_value(user_id) for user_id in self._wanted_users.values()}
+            return [user for user in users_in(values) if user.id not in own_ids]
+
+        # The filter's own names stand for the customer: for `account=7`, account=8 is another one.
+        others = []
+        for name, own_value in identifying_conditions(self._filter).items():
+            for value in values.get(name, ()):
+                if value and value != attribute_value(own_value):
+                    others.append(User(name, value))
+        if others or await self.examine(agent_id) is not None:
+            return others
+        return users_in(values)
+
     async def why_shared(self, agent_id: str, forks: Iterable[str]) -> str:
         """Explain who else would lose data if a thread were erased. Empty if nobody would.
 
@@ -291,7 +308,10 @@ def describe_users(users: list[User]) -> str:
     """Name the first few users, as in `user_id=u1 and user_id=u2`."""
     if not users:
         return "no user"
-    return " and ".join(user.condition for user in users[:USERS_SHOWN_MAX])
+    names = [user.condition for user in users[:USERS_SHOWN_MAX]]
+    if len(users) > USERS_SHOWN_MAX:
+        names.append(f"{len(users) - USERS_SHOWN_MAX:,} more")
+    return " and ".join(names)
 
 
 def _has_metadata(key: str) -> bool:

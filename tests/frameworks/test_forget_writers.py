@@ -1,0 +1,136 @@
+"""Who wrote a memory vetoes its erasure. Users and organizations are both numbered from 1."""
+
+from uuid import uuid4
+
+import pytest
+from statehouse.cli.main import run
+from statehouse.forgetting import ForgetIncompleteError, forget
+from statehouse.integrations.langgraph import StatehouseStore
+
+from statehouse import InvalidRequestError, Statehouse
+from tests.frameworks.forget_support import CONFIRMED, history_of, write_in_run
+from tests.helpers.console import Browser, get, running_console, text_of
+
+USER_1 = {"metadata": {"user_id": "1"}, "reason": "request"}
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, namespace=uuid4().hex) as client:
+        yield client
+
+
+@pytest.fixture
+def organization(client):
+    for user in ("1", "2"):
+        write_in_run(client, f"t{user}", ("memories", "1", user), f"marker-{user}", user_id=user)
+
+
+def markers_in(client):
+    history = history_of(client)
+    return [number for number in (1, 2) if f"marker-{number}" in history]
+
+
+def proposals(client, **arguments):
+    """Make a call that must fail, and return the other writers of each proposal."""
+    with pytest.raises(ForgetIncompleteError) as raised:
+        forget(client, **USER_1 | arguments)
+    return {item.name: item.other_writers for item in raised.value.report.proposed}
+
+
+@pytest.mark.usefixtures("organization")
+@pytest.mark.parametrize("colleague", ["active", "thread erased", "memory deleted"])
+def test_the_namespace_of_an_organization_is_only_proposed(client, colleague):
+    if colleague == "thread erased":
+        client.erase("t2", everything=True, remove=True, timeout=0)
+    elif colleague == "memory deleted":
+        StatehouseStore(client).delete(("memories", "1", "2"), "note")
+    assert proposals(client, memories=[("memories", "1")]) == {"memories/1": ("user_id=2",)}
+    assert markers_in(client) == [1, 2]
+
+    forget(client, **USER_1, memories=[("memories", "1", "1")])
+    assert markers_in(client) == [2]
+
+
+@pytest.mark.usefixtures("organization")
+def test_the_command_and_the_console_say_who_wrote_there(url, client, capsys):
+    write_in_run(client, "t2", ("memories", "1", "team"), "agenda", user_id="2")
+    page = f"/forget?ns={client.namespace}&where=user_id=1"
+    with running_console(url) as address:
+        browser = Browser(address)
+        by_name = text_of(get(browser, page))
+        named = text_of(get(browser, f"{page}&memories=memories/1"))
+    assert "but user_id=2 wrote it" in by_name
+    assert "user_id=2 wrote in this namespace" in named.lower()
+
+    command = ["--url", url, "--namespace", client.namespace, "forget", "user_id=1"]
+    assert run([*command, "--memories=memories/1", *CONFIRMED]) == 1
+    assert "memories/1: user_id=2 wrote in this namespace" in capsys.readouterr().out
+    assert markers_in(client) == [1, 2]
+
+
+@pytest.mark.usefixtures("organization")
+def test_an_explicit_decision_erases_what_another_customer_wrote(client):
+    forget(client, **USER_1, memories=[("memories", "1")], erase=["memories/1"], keep=["t2"])
+    assert markers_in(client) == []
+
+
+@pytest.mark.usefixtures("organization")
+def test_a_colleagues_memory_is_not_proposed_and_goes_only_by_its_own_name(client):
+    assert proposals(client) == {"memories/1/1/note": ()}
+    forget(client, **USER_1, erase=["memories/1"])
+    assert markers_in(client) == [2]
+    with pytest.raises(InvalidRequestError, match="is not proposed"):
+        forget(client, **USER_1, erase=["memories/1/2"])
+    forget(client, **USER_1, erase=["memories/1/2/note"], keep=["t2"])
+    assert markers_in(client) == []
+
+
+def test_a_name_that_turns_out_to_be_another_customers_item_is_only_proposed(client):
+    write_in_run(client, "t2", ("memories",), "marker-2", key="1", user_id="2")
+    assert proposals(client, memories=[("memories", "1")]) == {"memories/1": ("user_id=2",)}
+    assert markers_in(client) == [2]
+
+
+def test_what_staff_wrote_for_the_customer_is_still_proposed(client):
+    write_in_run(client, "desk", ("memories", "1"), "marker-1", user_id="staff")
+    assert proposals(client) == {"memories/1/note": ("user_id=staff",)}
+
+
+@pytest.mark.usefixtures("organization")
+def test_a_colleagues_memory_that_the_customer_wrote_too_is_proposed(client):
+    write_in_run(client, "t1", ("memories", "1", "2"), "marker-1", user_id="1")
+    found = proposals(client, memories=[("memories", "1", "1")])
+    assert found == {"memories/1/2/note": ("user_id=2",)}
+
+
+def test_the_other_user_of_a_shared_thread_vetoes_only_where_they_wrote(client):
+    for user in ("1", "2"):
+        write_in_run(client, "both", ("memories", "1", user), f"marker-{user}", user_id=user)
+    assert proposals(client, memories=[("memories", "1")]) == {"memories/1": ("user_id=2",)}
+    forget(client, **USER_1, memories=[("memories", "1", "1")], keep=["both", "memories/1/2/note"])
+    assert markers_in(client) == [2]
+
+
+def test_the_thread_decides_if_the_run_named_no_user(client):
+    write_in_run(client, "t2", ("memories", "1", "2"), "marker-2")
+    write_in_run(client, "t2", ("other",), "later", user_id="2")
+    assert proposals(client, memories=[("memories", "1")]) == {"memories/1": ("user_id=2",)}
+
+
+@pytest.mark.usefixtures("organization")
+def test_a_forgotten_colleague_vetoes_nothing(client):
+    forget(client, metadata={"user_id": "2"}, memories=[("memories", "1", "2")], reason="request")
+    forget(client, **USER_1, memories=[("memories", "1")])
+    assert markers_in(client) == []
+
+
+def test_another_value_of_the_filters_name_is_another_customer(client):
+    for account, user in (("1", "ada"), ("2", "bob")):
+        namespace, text = ("memories", "1", account), f"marker-{account}"
+        write_in_run(client, f"t{account}", namespace, text, account=account, user_id=user)
+    account_1 = {"metadata": {"account": "1"}}
+    found = proposals(client, **account_1, memories=[("memories", "1")])
+    assert found == {"memories/1": ("account=2",)}
+    forget(client, **USER_1 | account_1, memories=[("memories", "1", "1")])
+    assert markers_in(client) == [2]
