@@ -1,7 +1,11 @@
 """Helpers for the tests of forgetting a customer."""
 
+from pathlib import Path
+
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+from tests.helpers import markdown
 
 CONFIRMED = ("--yes", "--reason", "request 4711")
 JSON = (*CONFIRMED, "-o", "json")
@@ -12,6 +16,11 @@ def names(report, *states):
     if isinstance(report, dict):
         return sorted(item["name"] for state in states for item in report[state])
     return sorted(item.name for item in report.having(*states))
+
+
+def recipe(page, text):
+    source = (Path(__file__).parents[2] / page).read_text("utf-8")
+    return next(snippet.code for snippet in markdown.snippets(page, source) if text in snippet.code)
 
 
 def write_in_run(client, thread, namespace, text, key="note", **metadata):

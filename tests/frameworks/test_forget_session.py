@@ -17,7 +17,7 @@ from statehouse import (
     AsyncStatehouse,
     Statehouse,
 )
-from tests.frameworks.forget_support import EMAIL, JSON, history_of, names
+from tests.frameworks.forget_support import EMAIL, JSON, history_of, names, recipe
 
 
 @pytest.fixture
@@ -93,3 +93,30 @@ def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition, monke
         assert report["check"]["findings"] == []
     assert EMAIL not in history_of(client)
     assert first_text("other", "u10") == "hello"
+
+
+async def test_the_adk_guide_deletes_accounts_with_and_without_state_and_memories(url, client):
+    guide = {}
+    exec(recipe("docs/integrations/google-adk.md", "def delete_account"), guide)
+    users = {
+        "stays": ("state", "memory"),
+        "ada@example.com": ("state", "memory"),
+        "stays/x": ("state",),
+        "cyd": ("memory",),
+        "bob": (),
+    }
+    async with AsyncStatehouse(url, namespace=client.namespace) as app:
+        sessions, memory = StatehouseSessionService(app), StatehouseMemoryService(app)
+        for number, (user, kinds) in enumerate(users.items()):
+            session = await sessions.create_session(app_name="shop", user_id=user)
+            state = {"user:city": f"marker-{number}"} if "state" in kinds else {}
+            content = Content(role="user", parts=[Part(text=f"marker-{number}")])
+            event = Event(author="user", content=content, actions=EventActions(state_delta=state))
+            await sessions.append_event(session, event)
+            if "memory" in kinds:
+                await memory.add_session_to_memory(session)
+        kept = history_of(client).count("marker-0")
+        for user in [*list(users)[1:], "ada@example.com", "never-chatted"]:
+            await guide["delete_account"](app, "shop", user)
+    history = history_of(client)
+    assert history.count("marker-") == history.count("marker-0") == kept > 2
