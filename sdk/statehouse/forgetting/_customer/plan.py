@@ -335,6 +335,8 @@ class Planner:
         customer_ids = self._request.customer_ids
         for own in await memories.named_after(self._client, customer_ids):
             _reject_parent_namespace(own, named)
+            if any(item.state == "selected" and item.address == own for item in named):
+                continue  # All of it is erased, so there is nothing to propose.
             for address, versions in (await memories.memories_at(self._client, own)).items():
                 await self._propose_by_name(address, versions, group=own.name)
         for address in await memories.written_for_users(self._client, customer_ids):
