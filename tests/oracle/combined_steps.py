@@ -9,6 +9,7 @@ import json
 import string
 from collections import Counter
 from contextlib import closing
+from datetime import timedelta
 from random import Random
 
 from msgspec import structs
@@ -419,7 +420,8 @@ class Steps:
         rule = system_records.Rule(agents, keys, versions, max_age * 10**6)
         self.log(rule)
         self.node.skip_log()
-        self.admin.retention.set(agents=agents, keys=keys, versions=versions, max_age=max_age)
+        kept = {"versions": versions, "max_age": timedelta(seconds=max_age)}
+        self.admin.retention.set(agents=agents, keys=keys, **kept)
         self.model.commit(writing.system_operation(rule))
         self.wait_for_retention()
 

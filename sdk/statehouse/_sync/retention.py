@@ -23,6 +23,7 @@ from statehouse._wire.requests import (
     checked_us,
 )
 from statehouse.errors import (
+    InvalidRequestError,
     NotFoundError,
 )
 from statehouse.models.events import (
@@ -35,6 +36,7 @@ from statehouse.models.history import (
 from statehouse.models.retention import RetentionPreview, RetentionRule
 
 _MAX_AGE_US_MAX: Final = 10**18
+_DAY_S: Final = 24 * 60 * 60
 
 
 class Retention(Group):
@@ -62,8 +64,8 @@ class Retention(Group):
             agents: The rule applies to agents whose id has this prefix; "" means all.
             keys: The rule applies to keys with this prefix; "" means all.
             versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
+            max_age: Keep a version this long after it is replaced, as a timedelta. A number means
+                seconds, and must be 0 or at least a day. The last hour is always kept.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -71,6 +73,7 @@ class Retention(Group):
             The commit_ts of the change.
 
         Raises:
+            InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -113,8 +116,8 @@ class Retention(Group):
             agents: The rule applies to agents whose id has this prefix; "" means all.
             keys: The rule applies to keys with this prefix; "" means all.
             versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
+            max_age: Keep a version this long after it is replaced, as a timedelta. A number means
+                seconds, and must be 0 or at least a day. The last hour is always kept.
 
         Returns:
             What the rule would trim, and what labels, forks and cursors would pin.
@@ -148,9 +151,16 @@ class Retention(Group):
 
 
 def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
+    max_age_us = checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX)
+    # A small number was most likely meant as days, and what it trims cannot be brought back.
+    if not isinstance(max_age, timedelta) and 0 < max_age < _DAY_S:
+        raise InvalidRequestError(
+            f"max_age={max_age} would keep only {max_age} seconds of history, so no rule was set;"
+            f" pass a timedelta, such as timedelta(days={max_age})"
+        )
     return RuleChange(
         checked_name(agents, "agents", empty=True),
         checked_name(keys, "keys", empty=True),
         checked_number(versions, "versions"),
-        checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX),
+        max_age_us,
     )

@@ -137,6 +137,13 @@ def test_watch_starts_after_a_commit_ts():
     assert not requests.watch("n", "", "", None, stale=False).HasField("start")
 
 
+@pytest.mark.parametrize("max_age", [1e-9, 30, 365.0, 86_399])
+@pytest.mark.parametrize("method", ["set", "preview"])
+def test_a_max_age_that_was_probably_meant_as_days_is_refused(method, max_age):
+    with pytest.raises(InvalidRequestError, match="no rule was set; pass a timedelta"):
+        getattr(CLIENT.retention, method)(max_age=max_age)
+
+
 def test_excessive_max_age_error_states_the_maximum():
     with pytest.raises(InvalidRequestError, match=r"between 0 and .* \(11,574,074 d\)"):
         CLIENT.retention.set(max_age=1e13)
