@@ -5,7 +5,7 @@ import json
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from statehouse_cluster.network.certificates import CertificateError, NodeCertif
 
 from statehouse_server import config, process
 from statehouse_server.core.codec import Head
+from statehouse_server.core.system_records import Rule
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.erasures import Repeated
@@ -36,6 +37,8 @@ from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 _log = Log("certificates")
+
+_HOUR_US = 60 * 60 * 1_000_000
 
 _EPOCH_MAX = 2**52
 """Keeps epochs exact for JSON parsers that use floats."""
@@ -341,6 +344,12 @@ def _parse_point(text: str) -> int | datetime:
     help="Point-in-time recovery: the last commit_ts to restore, or an ISO 8601 timestamp. "
     "Fails if the backup ends before it. Defaults to the whole backup.",
 )
+@click.option(
+    "--no-retention",
+    is_flag=True,
+    help="Delete the backup's retention rules, to look into its history. Otherwise they apply as "
+    "soon as the node starts, by today's date.",
+)
 @_erased_option
 @_no_erasures_option
 @_after_epoch_option
@@ -348,6 +357,7 @@ def _parse_point(text: str) -> int | datetime:
 def restore(
     backup: str,
     at: int | datetime | None,
+    no_retention: bool,
     erasures: str | None,
     no_erasures: bool,
     after_epoch: int,
@@ -381,6 +391,7 @@ def restore(
             locate(backup),
             settings.data_dir,
             at=at,
+            keep_rules=not no_retention,
             erasure_log=_read_erasures(erasures),
             after_epoch=after_epoch,
             warn=_warn,
@@ -391,6 +402,7 @@ def restore(
         raise click.ClickException(str(error)) from None
     click.echo(
         f"The backup was taken at {_format_time(restored.manifest.taken_at_us)}.\n"
+        f"{_describe_rules(restored.rules, are_deleted=no_retention)}"
         f"{_describe_cluster(settings, restored.cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
@@ -402,6 +414,30 @@ def restore(
             "from before they were pruned, into another directory:"
         )
         raise click.ClickException("\n  ".join([problem, *restored.emptied]))
+
+
+def _describe_rules(rules: Sequence[tuple[str, Rule]], *, are_deleted: bool) -> str:
+    if not rules:
+        return ""
+    listing = "".join(f"  {_describe_rule(namespace, rule)}\n" for namespace, rule in rules)
+    if are_deleted:
+        return f"Deleted {len(rules)} retention rule(s), so the node will trim nothing:\n{listing}"
+    return (
+        f"Restored {len(rules)} retention rule(s):\n{listing}"
+        "They apply as soon as the node starts, by today's date and not the backup's. To look into "
+        "this backup's history, restore it into another directory with --no-retention.\n"
+    )
+
+
+def _describe_rule(namespace: str, rule: Rule) -> str:
+    kept = []
+    if rule.versions:
+        kept.append(f"the last {rule.versions} version(s) of each key")
+    if rule.duration_us:
+        hours = rule.duration_us / _HOUR_US
+        kept.append(f"the last {hours:g} h" if hours % 24 else f"the last {hours / 24:g} d")
+    scope = f"namespace {namespace}, agents {rule.agent_prefix}*, keys {rule.key_prefix}*"
+    return f"{scope}: keeps {' and '.join(kept) or 'everything'}"
 
 
 def _describe_erasures(repeated: Repeated | None) -> str:
