@@ -56,6 +56,7 @@ from statehouse._values.cache import Cache
 from statehouse.config import ClientConfig
 from statehouse.errors import (
     HistoryReplacedError,
+    HistoryRewrittenError,
     MixedClustersError,
     OverloadedError,
     ServerError,
@@ -357,8 +358,9 @@ class Session:
                 address, _SPECS[name], _for_follower(request), timeout_s, now_s + timeout_s
             )
         except FailedAttempt as failure:
-            is_fault_of_node = failure.retry or isinstance(failure.error, ServerError)
-            if not is_fault_of_node:
+            # If the leader's data was altered too, the leader reports that.
+            is_damaged = isinstance(failure.error, ServerError | HistoryRewrittenError)
+            if not (failure.retry or is_damaged):
                 raise failure.error from None
             self._skip_follower(address, failure)
             return None

@@ -53,10 +53,11 @@ def test_single_address_reads_from_the_leader(connect, fake):
         Reject(common.REASON_NOT_LEADER, leader=common.LeaderHint(address="127.0.0.1:1", term=99)),
         Reject(common.REASON_OVERLOADED),
         Reject(common.REASON_INTERNAL),
+        Reject(common.REASON_REWRITTEN),
         Break(),
         pytest.param(Stall(), marks=pytest.mark.slow),
     ],
-    ids=["cut off", "names another leader", "overloaded", "faulty", "down", "frozen"],
+    ids=["cut off", "names another leader", "overloaded", "faulty", "altered", "down", "frozen"],
 )
 def test_failing_follower_is_tried_once_and_costs_no_retry(reader, fake, no_retries, fault):
     for follower in fake.nodes[1:]:
