@@ -88,6 +88,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
             exp_annotations: {summary: "No quorum has confirmed the history of n1 for ten minutes: run statehousectl verify.", runbook: "docs/runbook.md#statehousehistorynotconfirmed"}
+  - name: retention is behind in one cluster, keeps up in another, and has no rules in a third
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_retention_pass_age_seconds{job="a",instance="n1"}', values: '172000+60x120'}
+      - {series: 'statehouse_retention_pass_age_seconds{job="b",instance="n1"}', values: '86400+60x120'}
+      - {series: 'statehouse_is_leader{job="c",instance="n1"}', values: '1x120'}
+    alert_rule_test:
+      - {eval_time: 60m, alertname: StatehouseRetentionBehind, exp_alerts: []}
+      - eval_time: 90m
+        alertname: StatehouseRetentionBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "Retention in a has not finished a pass for two days: history is kept longer than its rules say.", runbook: "docs/runbook.md#statehouseretentionbehind"}
   - name: no leader
     interval: 15s
     input_series:

@@ -17,6 +17,7 @@ Severity = Literal["error", "unknown", "warning"]
 _SEVERITIES: Final = ("error", "unknown", "warning")
 
 _HISTORY_CONFIRMED_AGE_S_MAX: Final = 600
+_RETENTION_PASS_AGE_S_MAX: Final = 2 * 86_400
 _CERTIFICATE_WARNING_S: Final = 14 * 86_400
 
 # Sections of the runbook. Most are named after their alert.
@@ -31,6 +32,7 @@ _DISK_FULL: Final = "docs/runbook.md#statehousediskfull"
 _NOT_CONFIRMED: Final = "docs/runbook.md#statehousehistorynotconfirmed"
 _CORRUPT: Final = "docs/runbook.md#statehousedatacorrupt"
 _EXPIRY_STOPPED: Final = "docs/runbook.md#statehouseexpirystopped"
+_RETENTION_BEHIND: Final = "docs/runbook.md#statehouseretentionbehind"
 _CERTIFICATE: Final = "docs/runbook.md#statehousecertificateexpiring"
 _NO_DATA: Final = "docs/runbook.md#nodes-say-initialize-or-restore"
 _DISAGREEMENT: Final = "docs/runbook.md#nodes-disagree"
@@ -313,6 +315,13 @@ def _reported_by_leader(leader: NodeStatus, survey: Survey) -> Iterator[Problem]
     if leader.expiry_fault:
         summary = "TTL expiry has stopped"
         yield Problem("warning", leader.name, summary, leader.expiry_fault, _EXPIRY_STOPPED)
+    age_s = leader.retention_pass_age_s
+    if age_s is not None and age_s > _RETENTION_PASS_AGE_S_MAX:
+        message = (
+            f"retention has not finished a pass for {age_s // 86_400:.0f} days, so history is kept "
+            "longer than its rules say"
+        )
+        yield Problem("warning", "", "retention is behind", message, _RETENTION_BEHIND)
     for member in leader.members:
         summary = f"{member.name} is lagging"
         if member.problem:

@@ -210,6 +210,7 @@ _OPTIONAL_STATUS_FIELDS: Final = (
     "write_rejection",
     "stalled_s",
     "history_confirmed_age_s",
+    "retention_pass_age_s",
 )
 
 

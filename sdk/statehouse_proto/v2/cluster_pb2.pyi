@@ -149,6 +149,7 @@ class StatusResponse(_message.Message):
     WRITE_REJECTION_FIELD_NUMBER: _builtins.int
     STALLED_S_FIELD_NUMBER: _builtins.int
     HISTORY_CONFIRMED_AGE_S_FIELD_NUMBER: _builtins.int
+    RETENTION_PASS_AGE_S_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -197,6 +198,8 @@ class StatusResponse(_message.Message):
     """How long its Raft thread has been blocked. 0 while it is healthy."""
     history_confirmed_age_s: _builtins.float
     """The time since a quorum confirmed its history. Unset if none has since the node started."""
+    retention_pass_age_s: _builtins.float
+    """Reported by the leader only, if there are retention rules: the time since a pass finished."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -241,10 +244,11 @@ class StatusResponse(_message.Message):
         write_rejection: _builtins.str | None = ...,
         stalled_s: _builtins.float | None = ...,
         history_confirmed_age_s: _builtins.float | None = ...,
+        retention_pass_age_s: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "retention_pass_age_s", b"retention_pass_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -254,6 +258,8 @@ class StatusResponse(_message.Message):
     _WhichOneofArgType__failed_verification: _TypeAlias = _typing.Literal["_failed_verification", b"_failed_verification"]  # noqa: Y015
     _WhichOneofReturnType__history_confirmed_age_s: _TypeAlias = _typing.Literal["history_confirmed_age_s"]  # noqa: Y015
     _WhichOneofArgType__history_confirmed_age_s: _TypeAlias = _typing.Literal["_history_confirmed_age_s", b"_history_confirmed_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__retention_pass_age_s: _TypeAlias = _typing.Literal["retention_pass_age_s"]  # noqa: Y015
+    _WhichOneofArgType__retention_pass_age_s: _TypeAlias = _typing.Literal["_retention_pass_age_s", b"_retention_pass_age_s"]  # noqa: Y015
     _WhichOneofReturnType__stalled_s: _TypeAlias = _typing.Literal["stalled_s"]  # noqa: Y015
     _WhichOneofArgType__stalled_s: _TypeAlias = _typing.Literal["_stalled_s", b"_stalled_s"]  # noqa: Y015
     _WhichOneofReturnType__write_rejection: _TypeAlias = _typing.Literal["write_rejection"]  # noqa: Y015
@@ -266,6 +272,8 @@ class StatusResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__failed_verification) -> _WhichOneofReturnType__failed_verification | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_confirmed_age_s) -> _WhichOneofReturnType__history_confirmed_age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__retention_pass_age_s) -> _WhichOneofReturnType__retention_pass_age_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stalled_s) -> _WhichOneofReturnType__stalled_s | None: ...
     @_typing.overload

@@ -62,10 +62,13 @@ class RetentionWorker:
         """The offset between the wall clock and the monotonic clock at the last check."""
         self._paused_until_s = 0.0
         self._wakeup = asyncio.Event()
+        self._last_pass_us: int | None = None
+        """See `_note_last_pass`. None without rules."""
 
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
+            self._note_last_pass()
             if self._must_trim():
                 await self._step()
                 continue
@@ -79,6 +82,27 @@ class RetentionWorker:
         if must_trim := self._must_trim():
             self._wakeup.set()
         return must_trim
+
+    def pass_age_s(self) -> float | None:
+        """Return the time since a pass last finished. None without rules, and on a follower."""
+        if self._last_pass_us is None or not self._store.head.rules or not self._node.is_leader():
+            return None
+        return max(0, self._store.now_us() - self._last_pass_us) / 1e6
+
+    def _note_last_pass(self) -> None:
+        """Remember when the last pass ended, also on a follower, which may become the leader.
+
+        A change of a rule clears the stored time, so the one that is remembered stays. If there is
+        none, the wait for a pass begins now.
+        """
+        if not self._store.head.rules:
+            self._last_pass_us = None
+            return
+        if not self._store.has_corrupt_file:
+            with self._store.view() as view:
+                self._last_pass_us = view.sweep.ended_at_us or self._last_pass_us
+        if self._last_pass_us is None:
+            self._last_pass_us = self._store.now_us()
 
     def _must_trim(self) -> bool:
         head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()

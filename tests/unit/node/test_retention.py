@@ -82,6 +82,43 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
         assert (result.fault, result.trimmed) == ("", 49)
 
 
+def test_the_age_of_the_last_pass_grows_until_one_finishes(tmp_path, monkeypatch):
+    asyncio.run(_fall_behind(tmp_path, monkeypatch))
+
+
+async def _fall_behind(tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
+    is_due, days = False, 0
+    monkeypatch.setattr(retention, "is_due", lambda *_, **__: is_due)
+
+    async def wait_for_age(expected_days):
+        async with asyncio.timeout(60):
+            while True:
+                age_s = server.node.status().retention_pass_age_s
+                if age_s is not None and age_s // 86_400 == expected_days:
+                    return
+                await asyncio.sleep(0.01)
+
+    async with serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + days * DAY_US) as server:
+        await server.commit(("a", "k", "1"))
+        days = 10
+        assert server.node.status().retention_pass_age_s is None
+
+        await server.commit(rule("a", versions=1))
+        await wait_for_age(0)
+        days = 13
+        await wait_for_age(3)
+
+        is_due = True
+        await wait_for_age(0)
+        is_due, days = False, 16
+        # A change of the rules restarts the pass, but does not hide that none has finished.
+        await server.commit(rule("b", versions=1))
+        server.node._retention._note_last_pass()
+        assert (await server.call("cluster", "Status")).retention_pass_age_s > 2 * 86_400
+
+
 def test_trimming_uses_at_most_an_eighth_of_the_time_under_write_load():
     asyncio.run(_trim_during_commits())
 

@@ -54,7 +54,7 @@ FIELDS = {
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "prefix": ""}]},
 }
 IGNORED_FIELDS = {
-    "Status": ["history_confirmed_age_s"],
+    "Status": ["history_confirmed_age_s", "retention_pass_age_s"],
     "ListErasures": ["exported_at_us"],
     "FindText": ["cursor", "agent_id", "searched"],
 }

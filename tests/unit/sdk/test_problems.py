@@ -83,6 +83,11 @@ SHOWN_BY_STATUS = {
         problems_of(n1={"expiry_fault": "the clock is wrong"}),
         problems_of(),
     ),
+    "StatehouseRetentionBehind": (
+        "(statehouse_retention_pass_age_seconds) > 2 * 86400\n",
+        problems_of(n1={"retention_pass_age_s": 2 * 86400 + 1.0}),
+        problems_of(n1={"retention_pass_age_s": 2 * 86400.0}),
+    ),
     "StatehouseCertificateExpiring": (
         "- time() < 14 * 86400\n",
         problems_of(n2=expiring_in(days=14, seconds=-1)),
