@@ -46,6 +46,7 @@ READS_OF_AN_AGENT = {
     "history.ListLabels": {},
     "history.ListOwnerships": {},
     "history.Lineage": {},
+    "history.Lineage without forks": {"without_forks": True},
     "history.Activity": {"columns": 4},
     "history.RecentRuns by agent": {},
     "history.PreviewErasure": {},

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+from statehouse._calls import reads
 from statehouse.errors import (
     AgentExistsError,
     AgentNotFoundError,
@@ -11,6 +12,7 @@ from statehouse.errors import (
 )
 from statehouse.models import ABSENT
 from statehouse.testing import LocalCluster
+from statehouse_proto.v2 import history_pb2
 
 from statehouse import Statehouse
 from tests.helpers.agents import put, values_of
@@ -21,6 +23,26 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as connection:
         yield connection
+
+
+def test_only_lineage_lists_all_the_forks_of_an_agent(cluster, agent_id, monkeypatch):
+    read_one, listings = reads.read_one, []
+
+    async def noting_listings(session, request):
+        if isinstance(request, history_pb2.LineageRequest) and not request.without_forks:
+            listings.append(request.agent_id)
+        return await read_one(session, request)
+
+    monkeypatch.setattr(reads, "read_one", noting_listings)
+    fork = f"{agent_id}-fork"
+    with Statehouse(cluster.endpoints) as client:
+        client.put(agent_id, "plan", 1)
+        client.fork(agent_id, fork)
+        client.put(fork, "plan", 2)
+        client.merge(fork, agent_id)
+        assert client.lineage(agent_id, forks=False).forks == ()
+        assert [point.agent_id for point in client.lineage(agent_id).forks] == [fork]
+    assert listings == [agent_id]
 
 
 class TestForksAndMerges:

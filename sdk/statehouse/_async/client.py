@@ -2026,7 +2026,12 @@ class AsyncStatehouse:
         return point
 
     async def lineage(
-        self, agent_id: str, *, at: At | None = None, **options: Unpack[ReadOptions]
+        self,
+        agent_id: str,
+        *,
+        at: At | None = None,
+        forks: bool = True,
+        **options: Unpack[ReadOptions],
     ) -> Lineage:
         """Look up the ancestors and the forks of an agent.
 
@@ -2034,6 +2039,8 @@ class AsyncStatehouse:
             agent_id: The agent.
             at: If its name was reused, `ancestry` and `removed_at` are those of the agent that had
                 it at this point. The forks are always the latest agent's.
+            forks: Whether to list the forks. That takes longer with each fork that the agent has
+                ever had, even a removed one.
             **options: `stale`; see `ReadOptions`.
 
         Returns:
@@ -2043,7 +2050,9 @@ class AsyncStatehouse:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         self._scope.check_unpinned()  # A point selects the ancestors, but not the forks.
-        request = self._scope.request(history_pb2.LineageRequest, options, agent_id=agent_id, at=at)
+        request = self._scope.request(
+            history_pb2.LineageRequest, options, agent_id=agent_id, at=at, without_forks=not forks
+        )
         return await self._session.run(reads.model, request, Lineage)
 
     async def merge(

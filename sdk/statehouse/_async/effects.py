@@ -285,7 +285,11 @@ class EffectStore:
         If an agent id was reused for a fork, `history` shows the parent's past instead of its own.
         """
         request = requests.build(
-            wire.LineageRequest, namespace=self._namespace, agent_id=self._agent_id, at=at
+            wire.LineageRequest,
+            namespace=self._namespace,
+            agent_id=self._agent_id,
+            at=at,
+            without_forks=True,
         )
         lineage = await self._session.run(reads.model, request, Lineage)
         return lineage.removed_at - 1 if lineage.ancestry and lineage.removed_at else 0

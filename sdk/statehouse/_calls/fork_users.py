@@ -60,7 +60,7 @@ async def _first_later_user(
     # This spares the replay of a thread that never had a user.
     if not _user_attributes(await _attributes(session, namespace, agent_id, None)):
         return {}
-    request = history.LineageRequest(namespace=namespace, agent_id=agent_id)
+    request = history.LineageRequest(namespace=namespace, agent_id=agent_id, without_forks=True)
     if (await reads.read_one(session, request)).removed_at > commit_ts:
         return {}  # The id is another thread's now.
     async with aclosing(_later_attributes(session, namespace, agent_id, commit_ts)) as versions:

@@ -79,7 +79,9 @@ async def check_erasure(
     # A caller may have the permission to erase without the permission to read.
     with suppress(PermissionDeniedError, TrimmedError):
         # The erasure also covers what the forks of a removed agent have inherited from it.
-        request = requests.build(wire.LineageRequest, namespace=namespace, agent_id=agent_id)
+        request = requests.build(
+            wire.LineageRequest, namespace=namespace, agent_id=agent_id, without_forks=True
+        )
         if removed_at := (await reads.model(session, request, Lineage)).removed_at:
             ownerships += await declared_at(session, namespace, agent_id, removed_at - 1)
     for ownership in ownerships:

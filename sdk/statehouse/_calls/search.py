@@ -245,7 +245,7 @@ async def _events(session: Session, query: Search, start: int, end: int) -> list
 
 
 async def _removed_at(session: Session, query: Search, head: Head) -> int:
-    request = query.request(history_pb2.LineageRequest, at=head.commit_ts)
+    request = query.request(history_pb2.LineageRequest, at=head.commit_ts, without_forks=True)
     return int((await reads.read_one(session, request)).removed_at)
 
 

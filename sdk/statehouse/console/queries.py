@@ -319,9 +319,9 @@ class NamespaceView:
 
     # -- Relations ------------------------------------------------------------------------------
 
-    async def lineage(self, agent_id: str) -> Lineage:
-        """Return the agent's ancestors and forks."""
-        return await self.client.lineage(agent_id)
+    async def lineage(self, agent_id: str, *, forks: bool = False) -> Lineage:
+        """Return the agent's ancestors, and with `forks` its forks too."""
+        return await self.client.lineage(agent_id, forks=forks)
 
     async def labels(self, agent_id: str) -> list[Label]:
         """Return the agent's labels, except the internal ones that track merges."""

@@ -166,7 +166,7 @@ class Lineage(Model):
     Attributes:
         agent_id: The agent.
         ancestry: Its own fork point, then its parent's, and so on.
-        forks: Its forks, oldest first, at most 1,000.
+        forks: Its forks, oldest first, at most 1,000. Empty with `forks=False`.
         removed_at: The commit that removed an earlier agent with this name, or 0.
     """
 

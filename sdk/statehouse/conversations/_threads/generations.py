@@ -74,7 +74,7 @@ async def _generation_ends(
 ) -> list[int | None]:
     """Return the `end_ts` with which `replay` shows each generation, the oldest first."""
     ends = [end_ts]
-    lineage = await client.lineage(agent_id, at=end_ts)
+    lineage = await client.lineage(agent_id, at=end_ts, forks=False)
     while lineage.removed_at:
         last_commit_before_removal = lineage.removed_at - 1
         next_generation_is_fork = bool(lineage.ancestry)
@@ -83,7 +83,7 @@ async def _generation_ends(
             ends.append(last_commit_before_removal)
         else:
             ends.append(lineage.removed_at)
-        lineage = await client.lineage(agent_id, at=last_commit_before_removal)
+        lineage = await client.lineage(agent_id, at=last_commit_before_removal, forks=False)
     ends.reverse()
     return ends
 

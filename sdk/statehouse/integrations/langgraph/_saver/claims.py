@@ -20,7 +20,7 @@ class ThreadClaim:
     async def is_thread_removed(self, client: AsyncStatehouse) -> bool:
         """Return whether the thread was removed since it was claimed, even if its id is in use."""
         try:
-            lineage = await client.with_options(stale=False).lineage(self.agent_id)
+            lineage = await client.with_options(stale=False).lineage(self.agent_id, forks=False)
         except AgentNotFoundError:
             return True
         return lineage.removed_at > self._acquired_at

@@ -93,7 +93,7 @@ async def _first_user_of_ancestors(
 ) -> list[str]:
     """Return the user, if any, who became known in a thread after it was forked."""
     keys = {key for key, _ in checkpoints}
-    lineage = await fork.client.lineage(fork.agent_id)
+    lineage = await fork.client.lineage(fork.agent_id, forks=False)
     for point in lineage.ancestry:
         ancestor = replace(fork, agent_id=point.parent_id)
         with suppress(NotFoundError):

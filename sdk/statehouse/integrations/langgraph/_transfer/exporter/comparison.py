@@ -160,7 +160,8 @@ class _Comparison:
         if agent_id not in self._removals:
             self._removals[agent_id] = False
             with suppress(AgentNotFoundError):
-                self._removals[agent_id] = bool((await self._client.lineage(agent_id)).removed_at)
+                lineage = await self._client.lineage(agent_id, forks=False)
+                self._removals[agent_id] = bool(lineage.removed_at)
         return self._removals[agent_id]
 
 

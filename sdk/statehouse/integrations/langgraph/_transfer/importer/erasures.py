@@ -129,5 +129,5 @@ async def _last_point_before_reuse(
 
 async def _removed_at(client: AsyncStatehouse, agent_id: str, at: int | None = None) -> int:
     with suppress(AgentNotFoundError):
-        return (await client.lineage(agent_id, at=at)).removed_at
+        return (await client.lineage(agent_id, at=at, forks=False)).removed_at
     return 0
