@@ -53,6 +53,7 @@ def test_the_namespace_of_an_organization_is_only_proposed(client, colleague):
 
 
 @pytest.mark.usefixtures("organization")
+@pytest.mark.slow
 def test_the_command_and_the_console_say_who_wrote_there(url, client, capsys):
     write_in_run(client, "t2", ("memories", "1", "team"), "agenda", user_id="2")
     page = f"/forget?ns={client.namespace}&where=user_id=1"
@@ -73,6 +74,15 @@ def test_the_command_and_the_console_say_who_wrote_there(url, client, capsys):
 def test_an_explicit_decision_erases_what_another_customer_wrote(client):
     forget(client, **USER_1, memories=[("memories", "1")], erase=["memories/1"], keep=["t2"])
     assert markers_in(client) == []
+
+
+@pytest.mark.usefixtures("organization")
+def test_keeping_the_organizations_namespace_leaves_the_customers_memory_undecided(client):
+    declined = {"memories": [("memories", "1")], "keep": ["memories/1"]}
+    assert proposals(client, **declined) == {"memories/1/1/note": ()}
+    for _ in range(2):
+        forget(client, **USER_1, **declined, erase=["memories/1/1/note"])
+    assert markers_in(client) == [2]
 
 
 @pytest.mark.usefixtures("organization")

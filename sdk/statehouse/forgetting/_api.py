@@ -54,8 +54,9 @@ async def forget(
             Each is a tuple of labels, as in `[("memories", "u217")]`, or a name with a slash from
             a report. Prefer tuples, in which an id needs no escaping. With `metadata` or `tags`, a
             namespace is only proposed unless its labels identify the customer, and so is any name
-            under which another customer's run wrote. The writer is unknown for what was imported
-            or written outside a graph, so name only the customer's own memories.
+            under which another customer's run wrote. The writer is unknown for what was imported,
+            or written outside a graph or in a thread without a user, so name only the customer's
+            own memories.
         check: Texts that must no longer occur, such as an email address. All history is searched
             for them, and what has them is proposed. They are not stored.
         erase: The names of the proposals to erase.

@@ -337,8 +337,12 @@ class Planner:
             _reject_parent_namespace(own, named)
             if any(item.state == "selected" and item.address == own for item in named):
                 continue  # All of it is erased, so there is nothing to propose.
+            # To keep a namespace because others wrote there is no decision about the customer's
+            # own memories in it, so they must not share its name.
+            is_contested = any(item.other_writers and item.address == own for item in named)
+            group = "" if is_contested else own.name
             for address, versions in (await memories.memories_at(self._client, own)).items():
-                await self._propose_by_name(address, versions, group=own.name)
+                await self._propose_by_name(address, versions, group=group)
         for address in await memories.written_for_users(self._client, customer_ids):
             self._propose("memory", address, why="a run of the customer wrote it")
 
@@ -511,7 +515,8 @@ class Planner:
         containers = []
         for item in self._items.values():
             is_listed_namespace = item.is_memory_namespace and item.state != "erased"
-            if is_listed_namespace or _is_selected_container(item):
+            is_kept_for_others = item.state == "kept" and bool(item.other_writers)
+            if (is_listed_namespace and not is_kept_for_others) or _is_selected_container(item):
                 containers.append(item)
 
         reported = []
