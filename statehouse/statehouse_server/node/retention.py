@@ -19,6 +19,7 @@ from statehouse_server.logs import Log
 from statehouse_server.node.expiry import ExpiryWorker
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import CorruptBlockError
 
 _log = Log("retention")
 
@@ -99,7 +100,8 @@ class RetentionWorker:
             self._last_pass_us = None
             return
         if not self._store.has_corrupt_file:
-            with self._store.view() as view:
+            # A damaged node keeps serving what it can, and a metric must not stop it.
+            with contextlib.suppress(CorruptBlockError), self._store.view() as view:
                 self._last_pass_us = view.sweep.ended_at_us or self._last_pass_us
         if self._last_pass_us is None:
             self._last_pass_us = self._store.now_us()
