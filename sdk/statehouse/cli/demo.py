@@ -33,7 +33,9 @@ The bot gives a customer {wrong} to return an order. The shop's policy is 30 day
      show who planted it, its copies, and who was told.
   3. Enter "{right}", click Repair, give a reason, and apply the repair.
 
-Ctrl-C stops the demo and deletes its data. Until then, other commands work too:
+In the thread "{gift}", the bot ignores an allergy. Open it from Threads to see what its model was
+given. Ctrl-C stops the demo and deletes its data. Until then, other commands work too:
+  statehousectl --url {directory} explain {gift}
   statehousectl --url {directory} threads
 
 If no browser opens, go to:"""
@@ -57,7 +59,11 @@ def demo(context: click.Context) -> None:
     require_server(extra="langgraph")
     _isolate_environment()
     with requires_extra("langgraph"):
-        from statehouse.integrations.langgraph._demo import REWORDED_TEXT, RIGHT_SENTENCE
+        from statehouse.integrations.langgraph._demo import (
+            GIFT_THREAD,
+            REWORDED_TEXT,
+            RIGHT_SENTENCE,
+        )
 
     _interrupt_on_termination()
     # A node that is left to start on its own would create the deleted directory again.
@@ -71,7 +77,9 @@ def demo(context: click.Context) -> None:
         url = f"{server.url}/agent?id={thread_id}&{urlsplit(server.console_url).query}"
         quoted = shlex.quote(directory)
         output.note(
-            _INSTRUCTIONS.format(wrong=REWORDED_TEXT, right=RIGHT_SENTENCE, directory=quoted)
+            _INSTRUCTIONS.format(
+                wrong=REWORDED_TEXT, right=RIGHT_SENTENCE, gift=GIFT_THREAD, directory=quoted
+            )
         )
         settings.show({"address": url, "directory": directory}, url)
         open_in_browser(url)
@@ -111,10 +119,12 @@ def _deferred_interrupt() -> Iterator[None]:
 def _fill(client: "Statehouse") -> str:
     """Run the bot, and return the ID of the last thread that got the wrong answer."""
     from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-    from statehouse.integrations.langgraph._demo import REWORDED_TEXT, Bot, play
+    from statehouse.integrations.langgraph._demo import REWORDED_TEXT, Bot, play, play_gift_advice
 
     output.note("Running a support bot through three days of customers...")
-    bot = Bot(StatehouseSaver(client), StatehouseStore(client), rewords=True)
+    saver = StatehouseSaver(client, record_requests=True)
+    bot = Bot(saver, StatehouseStore(client), rewords=True)
     with output.live_line() as show:
         truth = play(bot, on_progress=lambda done, total: show(f"{done} of {total} questions"))
+    play_gift_advice(saver)
     return [thread for thread, answer in truth.answers.items() if REWORDED_TEXT in answer][-1]

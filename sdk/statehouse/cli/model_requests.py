@@ -8,7 +8,11 @@ from statehouse.cli import output
 from statehouse.cli.settings import Settings
 from statehouse.conversations.model import Conversation, Step
 from statehouse.integrations.langgraph._decoder import request_summary
-from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, Line
+from statehouse.integrations.langgraph._decoder.request_summary import (
+    CALLS_SHOWN,
+    TRACEBACK_LINES_SHOWN,
+    Line,
+)
 from statehouse.integrations.langgraph._decoder.requests import (
     StepRecord,
     answering_step,
@@ -17,7 +21,6 @@ from statehouse.integrations.langgraph._decoder.requests import (
     read_step_record,
 )
 
-_TRACEBACK_LINES_SHOWN: Final = 12
 _EARLIER_STEPS_MAX: Final = 16
 
 
@@ -58,7 +61,7 @@ class ThreadRequests:
         if failed and (record := self._read(failed, with_previous=with_previous)).calls:
             return record, ""
         answering = answering_step(self._page)
-        if answering is None:
+        if answering is None or not request_summary.has_answer(answering):
             # A graph may keep its answer outside a list of messages.
             return self._latest_in_run(len(self._steps), with_previous=with_previous), ""
         record = self._read(answering, with_previous=with_previous)
@@ -123,9 +126,9 @@ class ThreadRequests:
             return
         yield one_line(f"[{failed.name}]  failed: {failed.error}")
         lines = self._read(failed).traceback.splitlines()
-        if len(lines) > _TRACEBACK_LINES_SHOWN and not self._full:
-            omitted = counted(len(lines) - _TRACEBACK_LINES_SHOWN, "earlier line")
-            lines = [f"... add --full for {omitted}", *lines[-_TRACEBACK_LINES_SHOWN:]]
+        if len(lines) > TRACEBACK_LINES_SHOWN and not self._full:
+            omitted = counted(len(lines) - TRACEBACK_LINES_SHOWN, "earlier line")
+            lines = [f"... add --full for {omitted}", *lines[-TRACEBACK_LINES_SHOWN:]]
         yield from (f"  {one_line(line)}" for line in lines)
 
 

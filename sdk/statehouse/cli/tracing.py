@@ -249,6 +249,8 @@ def source_lines(source: LikelySource, trace: Trace) -> Iterator[str]:
     scope = ", going by the threads that were read" if trace.unread_threads else ""
     yield one_line(f"{source.label}: {source.title}{scope}")
     yield from textwrap.wrap(source.notice, 100, initial_indent="  ", subsequent_indent="  ")
+    for line in source.given_lines or ():
+        yield f"  {'given:':<14} {excerpt(line, trace)}"
     if source.call:
         yield f"  {'first call:':<14} {excerpt(str(source.call))}"
     places = {

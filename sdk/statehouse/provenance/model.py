@@ -389,6 +389,8 @@ class LikelySource(Model):
         is_connected: Whether a recorded read or a verdict leads to one of its threads. If not, it
             may have the words for an unrelated reason, such as an order's price.
         call: For a tool, the call that returned `first_seen`, if that is stored.
+        given_lines: For the prompt, the lines with the words in what the model was given for one
+            of the latest answers. Empty if it was given none, and None if no request was recorded.
     """
 
     kind: SourceKind
@@ -400,6 +402,7 @@ class LikelySource(Model):
     may_be_memory: bool
     is_connected: bool
     call: ToolCall | None = None
+    given_lines: tuple[str, ...] | None = None
 
     @property
     def label(self) -> str:
@@ -429,11 +432,21 @@ class LikelySource(Model):
             reason = f"In {threads}, that field had the words before any message."
         elif self.first_seen:
             reason = f"Answers in {threads} have the words, and so does a system message."
+        elif self.given_lines:
+            reason = (
+                f"Answers in {threads} have the words. For one of them, the model was given the"
+                " words in lines that are not in the thread."
+            )
+        elif self.given_lines is not None:
+            reason = (
+                f"Answers in {threads} have the words, but nothing that they are known to have"
+                " read does. Nor does the recorded request of one of them."
+            )
         else:
             reason = (
                 f"Answers in {threads} have the words, but nothing that they are known to have"
-                " read does. Statehouse has no record of the prompt, unless your bot stores it in"
-                " the thread."
+                " read does. Statehouse has no record of the prompt. LangGraph's saver keeps one"
+                " with record_requests=True."
             )
         if not self.is_connected:
             return f"{reason} They may mean something else there: confirm or reject the sentences."

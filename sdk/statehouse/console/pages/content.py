@@ -43,6 +43,11 @@ async def show(context: RequestContext) -> Response:
         with suppress(binascii.Error):
             # Browsers accept base64 without padding, and Python ignores too much of it.
             return Response(base64.b64decode(data + "=="), media_type=media_type, headers=_HEADERS)
+    return text_response(content)
+
+
+def text_response(content: str) -> Response:
+    """Return stored text such that a browser neither runs it nor keeps it."""
     return PlainTextResponse(content.encode(errors="backslashreplace"), headers=_HEADERS)
 
 

@@ -75,7 +75,7 @@ async def first_message(
     except UNREADABLE:
         return ""
     for message in messages:
-        if message.role == "user" and message.text:
+        if message.role == "user" and message.text and not message.is_internal:
             return message.text
     return ""
 

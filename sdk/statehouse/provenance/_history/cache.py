@@ -9,8 +9,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -19,8 +19,10 @@ from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
-from statehouse.conversations.model import Placeholder
-from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.conversations.model import Placeholder, Step
+from statehouse.errors import LostValueError, NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN
+from statehouse.integrations.langgraph._decoder.requests import ModelRequest, read_step_record
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read, ReplayEvent
@@ -41,6 +43,18 @@ if TYPE_CHECKING:
 
 VERSIONS_PER_SCAN: Final = 1024
 """How many more versions the node accepts in one scan for the readers of a version."""
+_GIVEN_LINES_MAX: Final = 5
+
+
+def _lines_with(wording: Wording, requests: Iterable[ModelRequest]) -> tuple[str, ...]:
+    """Return the first distinct lines with some words, outside the model's own messages."""
+    found: dict[str, None] = {}
+    for request in requests:
+        given = [message for message in request.messages if message.get("type") != "ai"]
+        for line in replace(request, messages=given).lines():
+            if wording.spans(line):
+                found[line.strip()] = None
+    return tuple(found)[:_GIVEN_LINES_MAX]
 
 
 class TrimmedHistory(NamedTuple):
@@ -96,6 +110,7 @@ class HistoryCache:
         # None for a version that the caller may not read.
         self._values: dict[tuple[Key, int, int], MemoryVersion | None] = {}
         self._readers: dict[Read, list[ReplayEvent]] = {}
+        self._given_lines: dict[tuple[Agent, str], tuple[str, ...] | None] = {}
 
     def use(self, client: AsyncStatehouse, progress: StageProgress | None) -> None:
         """Make the next reads with this client, and report them to `progress` if there is one."""
@@ -121,6 +136,19 @@ class HistoryCache:
         if namespace not in self._answer_tools:
             self._answer_tools[namespace] = await read_answer_tools(self.client(namespace))
         return self._answer_tools[namespace]
+
+    async def given_lines(self, thread: Agent, step: Step) -> tuple[str, ...] | None:
+        """Return the lines with the words in a step's requests; None if it has no readable one."""
+        if (thread, step.id) not in self._given_lines:
+            lines = None
+            with suppress(LostValueError, NotFoundError, PermissionDeniedError):
+                client = self.client(thread.namespace)
+                record = await read_step_record(client, thread.agent_id, step, limit=CALLS_SHOWN)
+                requests = [call.request() for call in record.calls]
+                if requests:
+                    lines = _lines_with(self._wording, requests)
+            self._given_lines[thread, step.id] = lines
+        return self._given_lines[thread, step.id]
 
     # -- Searching for the words
 

@@ -34,6 +34,7 @@ from statehouse.provenance.model import (
 )
 
 _THREADS_MIN: Final = 2
+_RECORDS_TRIED_MAX: Final = 5
 
 
 class _Entry(NamedTuple):
@@ -196,7 +197,9 @@ class LikelySources:
         # A thread that only the search found may have the words in a true sentence. It cannot rule
         # out the memories that the traced answer read.
         may_be_memory = all(entry.may_be_memory for entry in connected or entries)
+        given_lines = None
         if group.kind == "prompt":
+            given_lines = await self._given_lines(connected or entries)
             entries = [entry for entry in entries if entry.mention.message.role == "system"]
         first_seen = call = None
         if entries:
@@ -213,7 +216,25 @@ class LikelySources:
             latest_answer=dated[-1] if dated else None,
             may_be_memory=may_be_memory,
             is_connected=bool(connected),
+            given_lines=given_lines,
         )
+
+    async def _given_lines(self, entries: list[_Entry]) -> tuple[str, ...] | None:
+        """Return the lines with the words in the request of one of the latest answers.
+
+        Each of those answers is the first message of its thread with the words. So such a line
+        was added to the request, and does not come from the thread.
+        """
+        answers = [entry for entry in entries if entry.mention.message.role == "assistant"]
+        answers.sort(key=lambda entry: entry.mention.commit_ts, reverse=True)
+        result = None
+        for turn, mention, _ in answers[:_RECORDS_TRIED_MAX]:
+            lines = await self._cache.history.given_lines(turn.thread, mention.step)
+            if lines:
+                return lines
+            if lines is not None:
+                result = lines
+        return result
 
     def _unexplained_answers(
         self, threads: dict[ThreadHistory, AffectedThread]

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from statehouse._values.formatting import counted
 from statehouse.conversations._formats.content import as_dict, as_text, text_of
-from statehouse.conversations.model import Step
+from statehouse.conversations.model import EARLIER, INPUT, UPDATE, Step
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._decoder.requests import (
     ModelRequest,
@@ -24,11 +24,10 @@ from statehouse.integrations.langgraph._format.requests import WITHHELD, size_of
 
 CALLS_SHOWN: Final = 3
 """Of one step. With `durability="exit"`, a step has all calls of its run."""
+TRACEBACK_LINES_SHOWN: Final = 12
 
-NOT_RECORDING: Final = (
-    "The model's input may have differed from the thread. To record it, pass record_requests=True"
-    " to the saver."
-)
+MAY_DIFFER: Final = "The model's input may have differed from the thread."
+NOT_RECORDING: Final = f"{MAY_DIFFER} To record it, pass record_requests=True to Python's saver."
 NOT_RECORDED: Final = "What the model was given in this step was not recorded."
 
 _EXAMPLES_SHOWN: Final = 4
@@ -70,12 +69,12 @@ class CallSummary:
 
 def has_answer(step: Step) -> bool:
     """Return whether a step wrote a message that may have come from a model."""
-    is_node = step.status == "completed" and "@" in step.id and not step.has_input
-    is_whole_run = step.status == "completed" and step.has_input and "@" not in step.id
+    if step.status != "completed" or step.name in (INPUT, UPDATE, EARLIER):
+        return False
     # An approval or a guardrail only edits an answer.
     edited_ids = {message.id for message in step.removed if message.id}
     answers = [item for item in step.messages if item.role == "assistant"]
-    return (is_node or is_whole_run) and any(item.id not in edited_ids for item in answers)
+    return any(item.id not in edited_ids for item in answers)
 
 
 def missing_notice(record: StepRecord, *, thread_has_records: bool) -> str:

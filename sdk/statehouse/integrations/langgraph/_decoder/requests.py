@@ -146,11 +146,6 @@ class StepRecord:
     traceback: str = ""
     problem: str = ""
 
-    @property
-    def has_calls(self) -> bool:
-        """Whether it has calls, or may have had some."""
-        return bool(self.calls or self.problem)
-
 
 @for_both_clients
 async def read_requests(

@@ -5,6 +5,7 @@ is not a public API.
 """
 
 from statehouse.integrations.langgraph._demo.bot import WRONG_TEXT, Bot
+from statehouse.integrations.langgraph._demo.gift_advice import GIFT_THREAD, play_gift_advice
 from statehouse.integrations.langgraph._demo.traffic import (
     REWORDED_TEXT,
     RIGHT_SENTENCE,
@@ -15,6 +16,7 @@ from statehouse.integrations.langgraph._demo.traffic import (
 )
 
 __all__ = [
+    "GIFT_THREAD",
     "REWORDED_TEXT",
     "RIGHT_SENTENCE",
     "RIGHT_TEXT",
@@ -22,5 +24,6 @@ __all__ = [
     "Bot",
     "Truth",
     "play",
+    "play_gift_advice",
     "states_planted_fact",
 ]

@@ -202,8 +202,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         # If `state` is given, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
     if state is not None:
-        guarded = _guarded_chunks(graph, retained, new.deltas).difference(chunks)
-        _require_state(tx, graph, state, guarded)
+        _require_state(tx, graph, state, _guarded_chunks(graph, retained, new.deltas) - set(chunks))
     for key, version in write.versions.items():
         tx.require(thread, key, version=version)
     for row in (*reused, *seeds.current):

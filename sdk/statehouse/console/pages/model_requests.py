@@ -1,0 +1,71 @@
+"""What a step gave to its models: the summary in the step's panel, and each whole request."""
+
+import json
+from dataclasses import dataclass
+
+from starlette.responses import Response
+
+from statehouse import NotFoundError, Statehouse
+from statehouse.console.pages.content import text_response
+from statehouse.console.request_context import RequestContext
+from statehouse.conversations import Step
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._decoder import request_summary
+from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, CallSummary
+from statehouse.integrations.langgraph._decoder.requests import has_records, read_step_record
+
+
+@dataclass(frozen=True, slots=True)
+class RequestsPanel:
+    """The part of a step's panel that comes from its record.
+
+    Attributes:
+        calls: Its latest calls.
+        earlier_count: How many calls came before those.
+        traceback: Where it failed, or "".
+        notice: What to say in place of calls, or "".
+    """
+
+    calls: tuple[CallSummary, ...] = ()
+    earlier_count: int = 0
+    traceback: str = ""
+    notice: str = ""
+
+
+def read_panel(client: Statehouse, agent_id: str, framework: str, step: Step) -> RequestsPanel:
+    """Read and describe a step's record."""
+    is_answer = request_summary.has_answer(step)
+    if framework != "langgraph":
+        return RequestsPanel(notice=request_summary.MAY_DIFFER if is_answer else "")
+    record = read_step_record(client, agent_id, step, limit=CALLS_SHOWN, with_previous=True)
+    notice = ""
+    # The calls of a subgraph are shown with its own steps.
+    if record.problem or (is_answer and not record.calls and not step.subgraphs):
+        notice = request_summary.missing_notice(
+            record, thread_has_records=has_records(client, agent_id)
+        )
+    calls = tuple(map(request_summary.summary_of, record.calls))
+    return RequestsPanel(calls, record.earlier_count, record.traceback, notice)
+
+
+async def show(context: RequestContext) -> Response:
+    """Return one request of a step, as text or as JSON. Its calls are numbered from 1."""
+    view = await context.view()
+    step = Step(context.text("step"), view.point(context.number("at")))
+    number, as_json = context.number("call") or 1, bool(context.text("json"))
+    return text_response(
+        await view.decode(_request_text, context.text("id"), step, number, as_json)
+    )
+
+
+def _request_text(client: Statehouse, agent_id: str, step: Step, number: int, as_json: bool) -> str:
+    record = read_step_record(client, agent_id, step)
+    if not 1 <= number <= len(record.calls):
+        raise NotFoundError(request_summary.missing_notice(record, thread_has_records=True))
+    try:
+        request = record.calls[number - 1].request()
+    except LostValueError as error:
+        raise NotFoundError(str(error)) from None
+    if as_json:
+        return json.dumps(request.to_dict(), indent=2, ensure_ascii=False)
+    return "\n".join(request.lines())
