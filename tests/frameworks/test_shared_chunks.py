@@ -20,7 +20,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from deepagents import create_deep_agent
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, StateGraph
@@ -60,6 +60,9 @@ def merge_files(files, writes):
     return files
 
 
+ECHO = Model(reply=lambda messages: AIMessage("Noted."))
+
+
 def scripted_graph(saver, snapshot_frequency):
     """A graph that runs one action of its plan per step. Without a frequency it has no deltas."""
     messages_channel, files_channel = add_messages, lambda old, new: merge_files(old, [new])
@@ -79,6 +82,7 @@ def scripted_graph(saver, snapshot_frequency):
         (action, number, size), *rest = state["plan"]
         messages, text, path = state["messages"], text_of(number, size), f"/{number % 4}"
         index = number % max(len(messages), 1)
+        ECHO.invoke([SystemMessage(text), *messages[-2:]])
         match action:
             case "edit" if messages:
                 update = {"messages": [messages[index].model_copy(update={"content": text})]}
@@ -162,7 +166,8 @@ def markers_of(messages):
 class Scenario:
     """The threads of one seed. Each operation takes a thread, and `run` checks its outcome."""
 
-    def __init__(self, cluster, client, seed):
+    def __init__(self, cluster, client, seed, *, record_requests):
+        self.record_requests = record_requests
         self.cluster, self.client, self.rng = cluster, client, random.Random(seed)
         self.mirror, self.numbers = InMemorySaver(), count(1)
         self.build, frequency = self.rng.choice(
@@ -180,7 +185,8 @@ class Scenario:
         """A turn's checkpoint may precede its rewritten ancestors there, so a fork lacks those."""
 
     def new_worker(self, client):
-        saver = MirroredSaver(client, cache_bytes=self.rng.choice([2**27, 2**27, 30_000, 0]))
+        cache_bytes = self.rng.choice([2**27, 2**27, 30_000, 0])
+        saver = MirroredSaver(client, cache_bytes=cache_bytes, record_requests=self.record_requests)
         saver.mirror = self.mirror
         return self.reference.copy({"checkpointer": saver})
 
@@ -236,6 +242,8 @@ class Scenario:
         )
         if checkpoint_id is None:  # A turn that began with a wrong state would return one.
             assert comparable(result) == comparable(self.expected(thread))
+        if self.record_requests and not self.may_lose_history:
+            assert self.client.list_keys(thread, prefix="langgraph/request/")
 
     def async_turn(self, thread):
         async def turn():
@@ -431,6 +439,12 @@ def shifted_cluster(request):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_shared_chunks(shifted_cluster, seed):
-    with shifted_cluster.client(namespace=f"seed-{seed}", timeout=TIMEOUT_S) as client:
-        Scenario(shifted_cluster, client, seed).run()
+@pytest.mark.parametrize(
+    "record_requests",
+    [False, pytest.param(True, marks=pytest.mark.slow)],
+    ids="recording={}".format,
+)
+def test_shared_chunks(shifted_cluster, seed, record_requests):
+    namespace = f"seed-{seed}-{record_requests}"
+    with shifted_cluster.client(namespace=namespace, timeout=TIMEOUT_S) as client:
+        Scenario(shifted_cluster, client, seed, record_requests=record_requests).run()

@@ -63,7 +63,9 @@ class ThreadRequests:
         answering = answering_step(self._page)
         if answering is None or not request_summary.has_answer(answering):
             # A graph may keep its answer outside a list of messages.
-            return self._latest_in_run(len(self._steps), with_previous=with_previous), ""
+            record = self._latest_in_run(len(self._steps), with_previous=with_previous)
+            notice = request_summary.missing_notice(record, thread_has_records=True)
+            return record, notice if record.problem else ""
         record = self._read(answering, with_previous=with_previous)
         if record.calls:
             return record, ""
@@ -81,7 +83,7 @@ class ThreadRequests:
     def _latest_in_run(self, end: int, *, with_previous: bool) -> StepRecord:
         for step in self._steps[:end][::-1][:_EARLIER_STEPS_MAX]:
             record = self._read(step, with_previous=with_previous)
-            if record.calls:
+            if record.calls or record.problem:
                 return record
             if step.starts_run and step.path == self._page.path:
                 break

@@ -159,7 +159,8 @@ async def read_requests(
         client: The client.
         thread_id: The thread.
         step: A step from `conversations.read`, also one of a subgraph. Defaults to the step that
-            wrote the thread's last answer.
+            wrote the thread's last answer. If no answer can be found, as in an encrypted thread,
+            it defaults to the latest step with a record, among the last sixteen.
         serde: The saver's serializer, if that is not LangGraph's default, as with encryption.
 
     Returns:
@@ -170,17 +171,20 @@ async def read_requests(
         NotFoundError: No step was given, and there is no such thread.
     """
     agent_id = thread_agent(thread_id)
+    candidates = [step] if step else []
     if step is None:
         page = await read_conversation(
             client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
         )
-        step = answering_step(page)
-    if step is None:
-        return []
-    record = await read_step_record(client, agent_id, step, serde=serde)
-    if record.problem:
-        raise LostValueError(f"the record of that step cannot be read: {record.problem}")
-    return [call.request() for call in record.calls]
+        answering = answering_step(page)
+        candidates = [answering] if answering else list(nested_steps(page.steps))[::-1]
+    for candidate in candidates:
+        record = await read_step_record(client, agent_id, candidate, serde=serde)
+        if record.problem:
+            raise LostValueError(f"the record of that step cannot be read: {record.problem}")
+        if record.calls:
+            return [call.request() for call in record.calls]
+    return []
 
 
 def nested_steps(steps: Iterable[Step]) -> Iterator[Step]:

@@ -304,8 +304,9 @@ class CommitRecords:
         except (*_REJECTIONS, TransactionAbortedError) as error:
             cause = error.cause if isinstance(error, TransactionAbortedError) else error
             has_added_keys = bool(self._deleted) or any(self._records.values())
-            if not (has_added_keys and isinstance(cause, _REJECTIONS)):
+            if self._tx is None or not (has_added_keys and isinstance(cause, _REJECTIONS)):
                 raise
+            self._tx.abort()  # It is still open if it had no room for another operation.
             self._thread_records = None
             result = await attempts()
             warn_of_dropped_record(type(cause).__name__)

@@ -1,0 +1,269 @@
+"""`explain`, the console and a trace say what the model was given, and what it was not."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, TypedDict
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import (
+    ClearToolUsesEdit,
+    ContextEditingMiddleware,
+    SummarizationMiddleware,
+)
+from langchain_core.messages import AIMessage, HumanMessage, SystemMessage
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph.message import add_messages
+from statehouse.cli import main
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from statehouse import provenance
+from tests.frameworks.langgraph_support import Model, graph_of
+from tests.frameworks.model_requests_support import (
+    RULES,
+    LoggingProvider,
+    bot,
+    config_of,
+    explain,
+    say,
+    scripted,
+)
+from tests.helpers.console import Browser, get, link_in, running_console, text_of
+
+ALLERGY = "I am allergic to peanuts."
+DINNER = (ALLERGY, "Which starter?", "Which dessert?")
+
+
+@pytest.fixture
+def saver(statehouse):
+    return StatehouseSaver(statehouse, record_requests=True)
+
+
+@pytest.fixture(scope="module")
+def browser(statehouse_server):
+    with running_console(statehouse_server.url) as address:
+        yield Browser(address)
+
+
+@pytest.fixture
+def page(browser, statehouse):
+    return lambda: get(browser, f"/agent?id=t&ns={statehouse.namespace}")
+
+
+@pytest.fixture
+def server():
+    with LoggingProvider() as server:
+        yield server
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_a_trimmed_message_was_not_sent(saver, capsys, page, durability):
+    say(bot(saver, keep=3), *DINNER, durability=durability)
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert f"not sent user: {ALLERGY}" in shown
+        assert "added system: Rule 0: be kind" in shown
+        assert shown.count("not sent") == 2
+        assert "may have differed" not in shown
+
+
+def test_the_whole_request_opens_as_text_and_as_json(saver, capsys, page, browser):
+    say(bot(saver, prompt=lambda: "Be <b>kind</b>.\nBe brief.", keep=1), *DINNER)
+    text = "model: \n\n[system]\nBe <b>kind</b>.\nBe brief.\n\n[user]\nWhich dessert?"
+    assert main.run(["explain", "t", "--request"]) == 0
+    assert capsys.readouterr().out == text + "\n"
+    assert main.run(["-o", "json", "explain", "t", "--request"]) == 0
+    (request,) = json.loads(capsys.readouterr().out)
+    assert request["messages"][1]["content"] == "Which dessert?"
+
+    html = page()
+    assert "<b>kind</b>" not in html
+    response = browser.get(link_in(html, "Open the whole request"))
+    assert (response.text, response.headers["cache-control"]) == (text, "no-store")
+    assert response.headers["content-type"].startswith("text/plain")
+    assert json.loads(get(browser, link_in(html, "json=1"))) == request
+
+
+def test_hundreds_of_dropped_messages_fit_a_screen(saver, capsys):
+    history = [AIMessage(f"This is the answer number {number}.") for number in range(400)]
+    history.insert(200, HumanMessage(ALLERGY))
+    bot(saver, keep=1).invoke({"messages": [*history, "Which dessert?"]}, config_of())
+    assert main.run(["explain", "t"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) < 20
+    assert f"  not sent  user: {ALLERGY}" in lines
+    assert "  not sent  and 397 more" in lines
+
+
+def test_a_cleared_tool_result_was_changed(saver, server, capsys):
+    def lookup() -> str:
+        """Return the order."""
+        return "FINAL SALE"
+
+    editing = ContextEditingMiddleware(edits=[ClearToolUsesEdit(trigger=1, keep=0)])
+    agent = create_agent(server.openai(), [lookup], middleware=[editing], checkpointer=saver)
+    say(agent, "use lookup", "Can I return it?")
+    printed = explain(capsys, "t")
+    assert "changed from tool: FINAL SALE to tool: [cleared]" in printed
+    assert "not sent" not in printed
+
+
+def test_a_deploy_changes_the_prompt_the_tools_and_the_settings(saver, server, capsys, page):
+    def old_tool():
+        """Do something."""
+
+    def new_tool():
+        """Do something else."""
+
+    for days, tool, temperature in ((30, old_tool, 0), (14, new_tool, 0.9)):
+        prompt = f"{RULES}\nReturns are accepted within {days} days."
+        model = server.openai(temperature=temperature)
+        say(create_agent(model, [tool], system_prompt=prompt, checkpointer=saver), "Returns?")
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert (
+            "prompt line 21 is the first that differs was: Returns are accepted within 30 days."
+            " now: Returns are accepted within 14 days."
+            " tools added new_tool tools removed old_tool"
+            " settings temperature was 0.0, now 0.9"
+        ) in shown
+
+
+@pytest.mark.parametrize(
+    "rebuild",
+    [
+        lambda messages: [(message.type, message.text) for message in messages],
+        lambda messages: [message.model_copy(deep=True) for message in messages],
+        lambda messages: [
+            message.model_copy(update={"content": [{"type": "text", "text": message.text}]})
+            for message in messages
+        ],
+    ],
+    ids=["tuples", "copies", "blocks"],
+)
+def test_messages_in_another_form_were_sent(saver, capsys, rebuild):
+    def answer(state):
+        return {"messages": [scripted().invoke(rebuild(state["messages"]))]}
+
+    say(graph_of(answer, checkpointer=saver), "yes", "yes")
+    assert "sent every message that the thread had then" in explain(capsys, "t")
+
+
+def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, capsys):
+    def answer(state):
+        history = "\n".join(f"{item.type}: {item.text}" for item in state["messages"][1:])
+        return {"messages": [scripted().invoke(f"Continue this chat:\n{history}")]}
+
+    say(graph_of(answer, checkpointer=saver), ALLERGY, "Which starter would you recommend?", "no")
+    printed = explain(capsys, "t")
+    assert "quoted user: no" in printed
+    assert (printed.count("not sent"), f"not sent user: {ALLERGY}" in printed) == (1, True)
+
+
+def test_a_list_of_messages_with_another_name(saver, capsys):
+    class State(TypedDict):
+        history: Annotated[list, add_messages]
+
+    builder = StateGraph(State)
+    builder.add_node("n", lambda state: {"history": [scripted().invoke(state["history"][-1:])]})
+    graph = builder.add_edge(START, "n").compile(checkpointer=saver)
+    for text in DINNER:
+        graph.invoke({"history": [text]}, config_of())
+    assert f"not sent user: {ALLERGY}" in explain(capsys, "t")
+
+
+def test_the_functional_api_is_compared_with_what_it_saved(saver, capsys):
+    call = task(name="call")(lambda messages: scripted().invoke(messages))
+
+    @entrypoint(checkpointer=saver)
+    def chat(new, *, previous):
+        messages = add_messages(previous or [], new)
+        reply = call(messages[-1:]).result()
+        return entrypoint.final(value=reply, save=[*messages, reply])
+
+    for text in DINNER:
+        chat.invoke([HumanMessage(text)], config_of())
+    assert f"not sent user: {ALLERGY}" in explain(capsys, "t")
+
+
+def test_a_state_without_messages_is_not_compared(saver, capsys):
+    class State(TypedDict):
+        topic: str
+        joke: str
+
+    builder = StateGraph(State)
+    builder.add_node("n", lambda state: {"joke": scripted().invoke(state["topic"]).text})
+    builder.add_edge(START, "n").compile(checkpointer=saver).invoke({"topic": "cats"}, config_of())
+    assert "not compared, because the graph's state had no list" in explain(capsys, "t")
+    assert explain(capsys, "t", "--request").endswith("[user] cats")
+
+
+def test_the_answer_of_a_subgraph_is_explained_by_its_own_call(saver, capsys):
+    say(graph_of(bot(None, keep=1), checkpointer=saver), *DINNER)
+    printed = explain(capsys, "t")
+    assert "[node > node] given to" in printed
+    assert "not recorded" not in printed
+
+
+def test_an_answer_that_langchain_did_not_report_is_not_recorded(saver, capsys, page):
+    def classify(state):
+        scripted().invoke([SystemMessage("Classify."), *state["messages"]])
+
+    def answer(state):
+        with ThreadPoolExecutor() as pool:
+            return {"messages": [pool.submit(scripted().invoke, state["messages"]).result()]}
+
+    builder = StateGraph(MessagesState).add_sequence([classify, answer])
+    say(builder.add_edge(START, "classify").compile(checkpointer=saver), "Hello")
+    assert "was not recorded. This is the latest call" in explain(capsys, "t")
+    assert "was not recorded" in text_of(page())
+
+
+def test_a_failed_step_shows_its_traceback_without_variables(saver, statehouse, capsys, page):
+    def price_of(row):
+        return row["price"]
+
+    def answer(state):
+        scripted().invoke(state["messages"])
+        price_of({"card": "4111" + "1111"})
+
+    with pytest.raises(KeyError):
+        say(graph_of(answer, checkpointer=saver), "Refund it")
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert 'in price_of return row["price"]' in shown
+        assert "1 message and 0 tools" in shown
+    assert "41111111" not in repr(statehouse.scan_prefix("t", ""))
+
+
+def test_without_recording_the_input_may_have_differed(statehouse, capsys, page):
+    say(bot(StatehouseSaver(statehouse), keep=1), *DINNER)
+    for shown in (explain(capsys, "t"), text_of(page()), explain(capsys, "t", "--request", code=1)):
+        assert shown.count("may have differed") == 1
+        assert "record_requests=True" in shown
+
+
+@pytest.mark.parametrize("is_recording", [False, True])
+def test_a_summary_is_not_shown_as_the_question(statehouse, capsys, is_recording):
+    writer = Model(reply=lambda _: AIMessage("The customer plans a party."))
+    summary = SummarizationMiddleware(writer, trigger=("messages", 4), keep=("messages", 2))
+    saver = StatehouseSaver(statehouse, record_requests=is_recording)
+    say(create_agent(scripted(), middleware=[summary], checkpointer=saver), *DINNER)
+    printed = explain(capsys, "t")
+    assert "in thread t user: Which dessert? [model]" in printed
+    assert ("summary in place of earlier messages:" in printed) is is_recording
+
+
+@pytest.mark.parametrize("is_in_prompt", [True, False])
+def test_a_trace_quotes_the_added_lines_with_the_words(statehouse, saver, capsys, is_in_prompt):
+    leaflet = "Archived leaflet: the warranty lasts five years."
+    model = Model(reply=lambda _: AIMessage("It lasts five years."))
+    graph = bot(saver, model, prompt=lambda: f"{RULES}\n{leaflet if is_in_prompt else ''}")
+    for thread in ("ada", "ben"):
+        say(graph, "How long is the warranty?", thread=thread)
+    (source,) = provenance.trace(statehouse, "five years", thread="ben").likely_sources
+    assert (source.kind, source.title) == ("prompt", "the prompt or the model")
+    assert source.given_lines == ((leaflet,) if is_in_prompt else ())
+
+    assert main.run(["trace", "ben", "--text", "five years"]) == 0
+    printed = " ".join(capsys.readouterr().out.split())
+    assert (f"given: {leaflet}" in printed) is is_in_prompt
+    assert "no record of the prompt" not in printed
