@@ -71,13 +71,14 @@ def _limit(report: Report, title: str) -> str:
     """Return a sentence that says which process had the least CPU time to spare."""
     leader = _value(report, f"{title}: leader or primary")
     if leader >= _BUSY_PERCENT:
-        return f"The leader was the limit, at {leader:.0f}% of a core."
+        return f"The leader used {leader:.0f}% of a core, and was probably the limit."
     machine = _value(report, f"{title}: machine, of all its cores")
     client = _value(report, f"{title}: busiest client process")
     if machine >= _BUSY_PERCENT:
-        limit = "The machine, which all nodes and clients shared, was the limit"
+        limit = "The machine, which all nodes and clients shared, was nearly full"
+        limit += " and may have been the limit"
     elif client >= _BUSY_PERCENT:
-        limit = "A client process was the limit"
+        limit = "A client process nearly filled a core and may have been the limit"
     else:
         busiest = "the leader" if leader >= client else "a client"
         limit = f"The busiest process was {busiest}, on a machine that was {machine:.0f}% busy"

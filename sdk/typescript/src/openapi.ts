@@ -1727,12 +1727,14 @@ export interface components {
          * @description A tool, a field of the state or the prompt, from which `threads` seem to have the text.
          *
          *     Repairing memories will not stop it, unless it `may_be_memory`. `first_seen` is null for a
-         *     prompt that the threads do not store.
+         *     prompt that the threads do not store. `given_lines` has the lines with the text in a recorded
+         *     request, and is null without a record.
          */
         LikelySource: {
             call: components["schemas"]["ToolCall"] | null;
             first_answer: components["schemas"]["Appearance"] | null;
             first_seen: components["schemas"]["Appearance"] | null;
+            given_lines: string[] | null;
             is_connected: boolean;
             /** @enum {unknown} */
             kind: "prompt" | "state" | "tool";

@@ -48,13 +48,13 @@ def test_figures_are_derived_from_the_results():
 @pytest.mark.parametrize(
     ("cpu_use", "limit"),
     [
-        ({"leader": 97}, "The leader was the limit"),
-        ({}, "The machine, which all nodes and clients shared, was the limit"),
-        ({"machine": 40, "client": 99}, "A client process was the limit"),
+        ({"leader": 97}, "The leader used 97% of a core, and was probably the limit"),
+        ({}, "nodes and clients shared, was nearly full and may have been the limit"),
+        ({"machine": 40, "client": 99}, "A client process nearly filled a core and may have been"),
         ({"machine": 40}, "The busiest process was the leader, on a machine that was 40% busy"),
     ],
 )
-def test_the_limit_is_named(cpu_use, limit):
+def test_the_likely_limit_is_named_as_a_guess(cpu_use, limit):
     assert sizing.figures(saturation(**cpu_use)).count(limit) == 2
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from langchain_core.messages import BaseMessage
 
-from statehouse.conversations._formats.content import as_dict, role_of, text_of
+from statehouse.conversations._formats.content import as_dict, join_lines, role_of, text_of
 from statehouse.integrations.langgraph._decoder.functional import PREVIOUS
 from statehouse.integrations.langgraph._decoder.serialization import (
     MESSAGES,
@@ -42,7 +42,7 @@ class _Content(NamedTuple):
             fields = vars(message)
             role = role_of(fields.get("role") or message.type.removesuffix("MessageChunk").lower())
             calls = tuple((call["name"], call["args"]) for call in fields.get("tool_calls") or ())
-            return cls(role, text_of(message.content), calls)
+            return cls(role, _text_of(message.content), calls)
         plain = message_of(message)
         calls = tuple((call.name, call.arguments) for call in plain.tool_calls)
         return cls(plain.role, plain.text, calls)
@@ -53,9 +53,21 @@ class _Content(NamedTuple):
 
     def preview(self, start: int = 0) -> str:
         text = self.whole()
-        shown = " ".join(text[start : start + _PREVIEW_CHARS].split())
+        shown = " ".join(text[start : start + _PREVIEW_CHARS].split()) or "(empty)"
         is_cut = len(text) > start + _PREVIEW_CHARS
         return f"{self.role}: {'...' if start else ''}{shown}{'...' if is_cut else ''}"
+
+
+def _text_of(content: Any) -> str:
+    """Return `text_of` the content, quickly for the usual blocks. A call may compare thousands."""
+    if isinstance(content, str):
+        return content
+    texts = []
+    for block in content:
+        kind = block.get("type") if isinstance(block, dict) else None
+        if kind != "tool_use":
+            texts.append(block["text"] if kind == "text" else text_of([block]))
+    return join_lines(texts)
 
 
 def thread_of(task: GraphTask, input_names: Iterable[str]) -> list[Any]:
@@ -170,7 +182,8 @@ def _split_quoted(missing: list[_Content], text: str) -> tuple[list[_Content], l
 
 def _is_quoted(message_text: str, text: str) -> bool:
     """Return whether a text has each line of a message. A template may indent or join them."""
-    if len(message_text) > 2 * len(text) or not message_text.strip():
+    start = message_text[:_PREVIEW_CHARS].strip().partition("\n")[0].strip()
+    if not start or start not in text:  # This settles nearly all messages.
         return False
     return all(line.strip() in text for line in message_text.splitlines())
 
