@@ -20,7 +20,7 @@ from statehouse.integrations.langgraph._decoder.requests import (
     tool_lines,
     tool_name,
 )
-from statehouse.integrations.langgraph._format.requests import WITHHELD, size_of
+from statehouse.integrations.langgraph._format.requests import WITHHELD
 
 CALLS_SHOWN: Final = 3
 """Of one step. With `durability="exit"`, a step has all calls of its run."""
@@ -34,7 +34,6 @@ _EXAMPLES_SHOWN: Final = 4
 _CHANGES_SHOWN: Final = 4
 _WIDTH: Final = 120
 _CONTEXT_CHARS: Final = 30
-_REQUEST_KINDS: Final = ("tool", "message", "block")
 
 
 class Line(NamedTuple):
@@ -50,7 +49,7 @@ class CallSummary:
 
     Attributes:
         node: Where it was made.
-        heading: Its model and its size, or why it cannot be read.
+        heading: Its model, and how many messages and tools it had, or why it cannot be read.
         is_readable: Whether its request can be read.
         differences: How it differs from the thread, with a few examples of each kind.
         all_differences: The same with all examples that were stored.
@@ -90,10 +89,9 @@ def summary_of(call: RecordedCall) -> CallSummary:
         request = call.request()
     except LostValueError as error:
         return CallSummary(call.node, str(error), is_readable=False)
-    size_chars = size_of(part for part in call.parts if part.kind in _REQUEST_KINDS)
     heading = (
         f"{request.model or 'a model'}: {counted(len(request.messages), 'message')} and"
-        f" {counted(len(request.tools), 'tool')}, {counted(size_chars, 'character')}"
+        f" {counted(len(request.tools), 'tool')}"
     )
     changes_heading, changes = _changes_since_previous(call, request)
     return CallSummary(

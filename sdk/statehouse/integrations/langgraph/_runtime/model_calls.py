@@ -85,5 +85,4 @@ def warn_of_dropped_record(cause: str) -> None:
 @cache
 def follow_model_calls() -> None:
     """Add the handler to all runs of this process that start from now on."""
-    handler = ContextVar("statehouse_model_calls", default=_Handler())  # noqa: B039
-    register_configure_hook(handler, inheritable=True)
+    register_configure_hook(ContextVar("statehouse_calls", default=_Handler()), inheritable=True)  # noqa: B039

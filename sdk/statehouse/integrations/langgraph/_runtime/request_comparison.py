@@ -108,7 +108,9 @@ def compare(
         start = len(common) - _CONTEXT_CHARS if len(common) > 2 * _CONTEXT_CHARS else 0
         examples.append(Part("changed", old.preview(start), new.preview(start)))
     examples += _examples("quoted", quoted) + _examples("not sent", not_sent)
-    counts = zip(DIFFERENCE_KINDS, map(len, (added, changed, quoted, not_sent)), strict=True)
+    counts = zip(
+        DIFFERENCE_KINDS, (len(added), len(changed), len(quoted), len(not_sent)), strict=True
+    )
     return {kind: count for kind, count in counts if count}, examples
 
 

@@ -263,10 +263,7 @@ class _Handler(BaseCallbackHandler):
 
     def _start(
         self,
-        _serialized: Any,
-        given: Any,
-        /,
-        *_: Any,
+        *arguments: Any,
         run_id: UUID,
         parent_run_id: Any = None,
         name: str | None = None,
@@ -277,7 +274,8 @@ class _Handler(BaseCallbackHandler):
         run = _child_of(_runs.get(parent_run_id) or current()[0], tags or ())
         run.task_id = _task_id_of(name, tags or (), metadata or {})
         if run.task_id:
-            run.input_names = _names_in(given)
+            _serialized, state = arguments
+            run.input_names = _names_in(state)
         with _lock:
             _register(run_id, run)
 
