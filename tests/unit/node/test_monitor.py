@@ -9,7 +9,7 @@ from statehouse_server.node.monitoring.http import HttpServer
 from statehouse_server.node.monitoring.metrics import METRICS, disk_usage
 from statehouse_server.status import Phase
 
-from tests.helpers.served_node import run, serving
+from tests.helpers.served_node import rule, run, serving
 
 CALLS = re.compile(r'statehouse_requests_total\{code="(.+)",method="(.+)"\}')
 """Matches a request counter, and captures its status code and method."""
@@ -166,6 +166,8 @@ def test_scrape_has_every_metric_and_no_user_data(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served_node:
             await served_node.commit(("secret-agent", "secret-key", '"secret-value"'))
+            await served_node.commit(rule("secret-agent", versions=1))
+            served_node.node._retention._note_last_pass()
             served_node.node.counts.confirm_history()
             text = monitor_of(served_node)._metrics().text
             # This node has no certificate.
