@@ -146,6 +146,7 @@ class AsyncTooling(AsyncGroup):
         without: Iterable[str] = (),
         users: Iterable[str] = (),
         agent_id: str | None = None,
+        limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> list[AttributeHistory]:
         """Find the agents that ever had an attribute, including removed ones.
@@ -164,6 +165,7 @@ class AsyncTooling(AsyncGroup):
             users: An agent also matches if it has had a user with one of these ids, under any name
                 that its writer used for users.
             agent_id: Examine only this agent.
+            limit: Return at most this many agents.
             **options: `stale`; see `ReadOptions`.
 
         Returns:
@@ -189,7 +191,10 @@ class AsyncTooling(AsyncGroup):
             users=text_search.checked_texts(users),
             **({} if agent_id is None else {"agent_id": agent_id}),
         )
-        return await self._session.run(reads.items, request, "agents")
+        if limit is None:
+            return await self._session.run(reads.items, request, "agents")
+        limit = checked_number(limit, "limit")
+        return await self._session.run(reads.first_items, request, "agents", limit)
 
     async def find_memories(
         self,

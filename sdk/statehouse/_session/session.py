@@ -380,12 +380,16 @@ class Session:
         with self._lock:
             self._endpoints.skip_reader(address, time.monotonic())
 
-    async def collect(self, request: Any) -> list[Any]:
+    async def collect(
+        self, request: Any, is_enough: Callable[[list[Any]], bool] | None = None
+    ) -> list[Any]:
         """Return all messages of a finite stream from one attempt, so they share one commit_ts.
 
         A result that fits in one message arrives on the shared `Exchange` stream, which saves an
         RPC. For a longer result that attempt is wasted, so requests whose last result was long,
         such as reads of a growing conversation, open their own stream immediately.
+
+        The stream is closed early once `is_enough` is true of the messages so far.
         """
         name = method_of(request)
         retry = self.retry_state(name)
@@ -414,13 +418,18 @@ class Session:
                 idle_timeouts = idle_timeouts or IdleTimeouts(timeout_s, self.timeout_s)
                 timeout_s = max(timeout_s, _INDEXING_S_MAX)
             stream = self.stream(name, address, request, timeout_s, idle_timeouts)
+            received = []
             try:
                 async with aclosing(stream):
-                    return [counted(message) async for message in stream]
+                    async for message in stream:
+                        received.append(counted(message))
+                        if is_enough is not None and is_enough(received):
+                            break
             except FailedAttempt as failure:
                 if not _is_load_balanced(request):
                     has_timed_out |= failure.timed_out and failure.broken
                 raise
+            return received
 
         messages: list[Any] = await self.unary(
             name, request, stale=stale, retry=retry, attempt=attempt

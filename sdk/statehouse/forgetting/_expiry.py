@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
+from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse import AsyncStatehouse
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
@@ -382,6 +383,9 @@ def _has_pending_interrupt(conversation: Conversation) -> bool:
 
 
 def _is_activity(commit: ReplayEvent) -> bool:
+    # Forgetting one customer must not postpone the expiry of the threads that read their memories.
+    if any(erases_only_requests(operation.system_change) for operation in commit.operations):
+        return False
     return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON)
 
 

@@ -71,6 +71,10 @@ UNORDERED: Final = "unordered"
 """Marks a thread whose sort key says nothing about the order in which its framework lists it."""
 LAYOUT: Final = "statehouse_layout"
 """The version of the integration's layout, if it has had several."""
+RECORDED_REQUESTS: Final = "statehouse_requests"
+"""Is `RECORDED` in a thread that has recorded a request to a model."""
+RECORDED: Final = "recorded"
+"""Not "true": the node indexes past attributes by value, and every `forget` looks up that one."""
 
 LABELS: Final = f"{RESERVED}labels"
 """The prefix of the keys with the metadata and tags of a thread that is marked `UNINDEXED`."""
@@ -79,7 +83,7 @@ CONDITIONS_MAX: Final = 6
 """The most labels that one query of the index names. Any others are checked afterwards."""
 
 _OWN_NAMES: Final = frozenset(
-    {FRAMEWORK, STATUS, TAG, USER_ATTRIBUTE, USER_FIELD, LAYOUT}
+    {FRAMEWORK, STATUS, TAG, USER_ATTRIBUTE, USER_FIELD, LAYOUT, RECORDED_REQUESTS}
     | {OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED}
 )
 _LABEL_PAIRS_MAX: Final = ATTRIBUTES_MAX - 6

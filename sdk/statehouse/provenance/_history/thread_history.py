@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels
@@ -98,6 +99,8 @@ def _records_reads(frameworks: set[str], events: Sequence[ReplayEvent]) -> bool:
 
 def _shows_erasure(event: ReplayEvent) -> bool:
     for operation in event.operations:
+        if concerns_only_requests(operation):
+            continue  # The conversation is still whole.
         if operation.erased or isinstance(operation.system_change, ErasureChange):
             return True
     return False

@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
@@ -209,8 +210,8 @@ async def _delete(
     """Delete checkpoints, their pending writes, and channels that no later checkpoint uses."""
     if not checkpoints:
         return
-    # Delete checkpoint records last: a retry finds the remaining work through them.
-    to_delete = []
+    # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
+    to_delete = await client.list_keys(thread, prefix=REQUESTS_PREFIX)
     for newest in await client.scan_prefix(thread, NEWEST):
         ns = newest.key.removeprefix(NEWEST)
         if f"{CHECKPOINTS}{ns}/{newest.value}" in checkpoints:
@@ -221,6 +222,7 @@ async def _delete(
         ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
         if f"{CHECKPOINTS}{ns}/{checkpoint_id}" in checkpoints:
             to_delete.append(key)
+    # Delete checkpoint records last: a retry finds the remaining work through them.
     to_delete += sorted(checkpoints)
     await _delete_keys(client, begin, thread, to_delete, f"deleted by {cause}")
     begin = partial(begin, client, thread, reason=f"deleted by {cause}")

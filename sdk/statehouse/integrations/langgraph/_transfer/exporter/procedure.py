@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, is_copy_incomplete
@@ -91,6 +92,8 @@ async def _was_written_after(client: AsyncStatehouse, commit_ts: int) -> bool:
 
 
 def _is_langgraph_write(operation: Any) -> bool:
+    if concerns_only_requests(operation):
+        return False  # They are not exported.
     # These change the keys of an agent without naming any, as `forget` and `copy_thread` do.
     if isinstance(operation.system_change, ErasureChange | ForkChange | RemovalChange):
         return True

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
+from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse import AsyncStatehouse, StateResult
 from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import (
@@ -37,8 +38,10 @@ async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
 
 
 def erases_thread(event: ReplayEvent) -> bool:
-    """Return whether a commit erases some or all of the saver's keys."""
+    """Return whether a commit erases some or all of the saver's keys, other than its requests."""
     for erasure in _erasures_in(event):
+        if erases_only_requests(erasure):
+            continue
         is_within_thread = (erasure.key or erasure.prefix).startswith(THREAD_KEYS)
         if is_within_thread or erasure.covers(THREAD_KEYS, 0):
             return True

@@ -1,0 +1,96 @@
+"""Erases one memory with the recorded requests that may quote it, for the CLI and the console."""
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from statehouse import AsyncStatehouse
+from statehouse.conversations.clients import for_both_clients
+from statehouse.errors import StatehouseError
+from statehouse.forgetting._customer import requests
+from statehouse.forgetting._customer.model import Address, ProgressCallback, RecordedRequests
+from statehouse.forgetting._failures import interruption
+from statehouse.models.retention import ErasureStatus
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryErasure:
+    """What the erasure of a memory has done, or would do.
+
+    Attributes:
+        status: That of the memory. Its `cleared` and `waiting` cover the recorded requests too.
+        requests: Those of the threads that read it.
+    """
+
+    status: ErasureStatus
+    requests: RecordedRequests
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return a JSON-compatible dict."""
+        return self.status.to_dict() | {"recorded_requests": self.requests.to_dict()}
+
+
+@for_both_clients
+async def preview(
+    client: AsyncStatehouse, memory: Address, progress: ProgressCallback
+) -> MemoryErasure:
+    """Report what `erase` would erase and leave."""
+    client = client.with_options(stale=False)
+    status = await client.erase(**memory.erase_scope(), dry_run=True)
+    found = RecordedRequests()
+    if await requests.has_recorded(client):
+        found = await requests.find(client, progress, to_erase=[memory])
+    return MemoryErasure(status, await _noting_unreadable_threads(client, found))
+
+
+@for_both_clients
+async def erase(
+    client: AsyncStatehouse,
+    memory: Address,
+    progress: ProgressCallback,
+    *,
+    wait_s: float,
+    **metadata: Any,
+) -> MemoryErasure:
+    """Erase a memory, then the recorded requests of its readers, and wait once for the disks.
+
+    Args:
+        client: The client.
+        memory: An item of the LangGraph store.
+        progress: Receives the current step.
+        wait_s: How long to wait for all members to clear their disks.
+        **metadata: Stored with each erasure, and never erased.
+
+    Raises:
+        StatehouseError: As for `client.erase`. If the memory was erased by then, the message says
+            so. Repeating the call continues it.
+    """
+
+    def show(status: ErasureStatus) -> None:
+        progress(f"Waiting for the disks of {', '.join(status.waiting)}")
+
+    client = client.with_options(stale=False)
+    arguments = memory.erase_scope() | metadata
+    result = await _noting_unreadable_threads(client, RecordedRequests())
+    if not await requests.has_recorded(client):
+        status = await client.erase(**arguments, timeout=wait_s, on_progress=show)
+        return MemoryErasure(status, result)
+
+    status = await client.erase(**arguments, timeout=0)
+    try:
+        found = await requests.find(client, progress, erased=[memory])
+        found = replace(found, is_incomplete=found.is_incomplete or result.is_incomplete)
+        result = await requests.erase(client, found, metadata, progress)
+        # A member that has cleared one erasure has cleared all earlier ones. This one covers what
+        # precedes the first commit, which is nothing.
+        last = await client.erase(**arguments, before=1, timeout=wait_s, on_progress=show)
+    except StatehouseError as error:
+        raise interruption(error, "erased", [memory.name]) from error
+    return MemoryErasure(replace(status, cleared=last.cleared, waiting=last.waiting), result)
+
+
+async def _noting_unreadable_threads(
+    client: AsyncStatehouse, found: RecordedRequests
+) -> RecordedRequests:
+    """The node leaves out the readers that the caller may not read, without saying so."""
+    access = await client.auth.check_access("read")
+    return found if access.allowed else replace(found, is_incomplete=True)
