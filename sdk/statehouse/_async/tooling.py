@@ -193,7 +193,7 @@ class AsyncTooling(AsyncGroup):
         )
         if limit is None:
             return await self._session.run(reads.items, request, "agents")
-        limit = checked_number(limit, "limit")
+        limit = requests.checked_number(limit, "limit")
         return await self._session.run(reads.first_items, request, "agents", limit)
 
     async def find_memories(

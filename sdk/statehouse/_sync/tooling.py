@@ -147,6 +147,7 @@ class Tooling(Group):
         without: Iterable[str] = (),
         users: Iterable[str] = (),
         agent_id: str | None = None,
+        limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> list[AttributeHistory]:
         """Find the agents that ever had an attribute, including removed ones.
@@ -165,6 +166,7 @@ class Tooling(Group):
             users: An agent also matches if it has had a user with one of these ids, under any name
                 that its writer used for users.
             agent_id: Examine only this agent.
+            limit: Return at most this many agents.
             **options: `stale`; see `ReadOptions`.
 
         Returns:
@@ -190,7 +192,10 @@ class Tooling(Group):
             users=text_search.checked_texts(users),
             **({} if agent_id is None else {"agent_id": agent_id}),
         )
-        return self._session.run(reads.items, request, "agents")
+        if limit is None:
+            return self._session.run(reads.items, request, "agents")
+        limit = requests.checked_number(limit, "limit")
+        return self._session.run(reads.first_items, request, "agents", limit)
 
     def find_memories(
         self,

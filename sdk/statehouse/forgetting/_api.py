@@ -42,6 +42,9 @@ async def forget(
     decisions about the rest as arguments. It also succeeds for a user who has no data, or was
     forgotten before. After an error or a cancellation, make the same call again.
 
+    Other threads that read an erased memory lose their recorded model requests, and keep their
+    conversations.
+
     It cannot tell whose your own keys and effect records are. To have them proposed, give their
     agent the attribute `user_id`, or pass `check`.
 

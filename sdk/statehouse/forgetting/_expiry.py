@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
-from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse import AsyncStatehouse
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
@@ -37,6 +36,7 @@ from statehouse.errors import (
 from statehouse.forgetting._customer.model import ProgressCallback
 from statehouse.forgetting._customer.threads import ThreadSelector
 from statehouse.forgetting._failures import failure_of_item, interruption
+from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse.integrations.langgraph._decoder.summary import finished_threads
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule

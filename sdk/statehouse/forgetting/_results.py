@@ -19,8 +19,8 @@ class Item(Model):
     Attributes:
         name: Its name for `erase=` and `keep=`, such as `ticket-7` or `memories/u217/address`.
         kind: `thread`; `memory`, also for a namespace of them or any other single key; `agent` if
-            it has the customer's attributes but is no thread; or `copy` if a fork or a merge may
-            have copied values.
+            it has the customer's attributes but is no thread; `copy` if a fork or a merge may
+            have copied values; or `requests` for a thread's recorded model requests.
         why: Why it was proposed, or why it is not erased, in words. May be empty.
         forks: For a selected or shared item, the forks that would be erased with it.
         other_writers: For a proposed memory or namespace, the other customers who are known to
@@ -54,6 +54,8 @@ class Report(Model):
             a web route. They are no problem, but only a name or `check=` shows whose they are.
         imported_for_others: How many imported memories are taken to be other users', judging only
             by their names and by `check=`.
+        recorded_requests: The threads that read an erased memory, and whose recorded model requests
+            this call has erased, or would erase. Their conversations stay.
     """
 
     problems: tuple[str, ...]
@@ -68,6 +70,7 @@ class Report(Model):
     waiting: tuple[str, ...]
     unlinked: tuple[str, ...] = ()
     imported_for_others: int = 0
+    recorded_requests: tuple[str, ...] = ()
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -110,6 +113,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         waiting=report.waiting,
         unlinked=report.unlinked,
         imported_for_others=report.imported_for_others,
+        recorded_requests=report.requests.threads,
     )
 
 

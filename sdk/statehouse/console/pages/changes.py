@@ -24,8 +24,13 @@ from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
+from statehouse.console.streaming import page_with_progress
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._threads.redaction import for_display
+from statehouse.forgetting import _memory
+from statehouse.forgetting._customer.model import Address, ProgressCallback
+from statehouse.forgetting._customer.requests import has_recorded
+from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.models import Attached, ErasureStatus, Preview
 from statehouse.models.diff import same
 
@@ -142,8 +147,45 @@ async def _erasure(context: RequestContext, **options: Any) -> ErasureStatus:
 
 
 async def _erase(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
-    erasure = await _erasure(context, timeout=ERASE_WAIT_S, **options)
-    return erasure.commit_ts, context.page("erased.html", erased=erasure)
+    memory, requests = _memory_to_erase(context), None
+    if memory is None:
+        erasure = await _erasure(context, timeout=ERASE_WAIT_S, **options)
+    elif await has_recorded(context.client):
+        return None, await _erase_with_progress(context, memory, options)
+    else:
+        result = await _memory.erase(
+            context.client, memory, lambda _: None, wait_s=ERASE_WAIT_S, **options
+        )
+        erasure, requests = result.status, result.requests
+    return erasure.commit_ts, context.page("erased.html", erased=erasure, requests=requests)
+
+
+def _memory_to_erase(context: RequestContext) -> Address | None:
+    """Return what the form erases, if that is an item of the LangGraph store."""
+    agent_id, key = context.text("id"), context.text("key")
+    if context.text("do") == "erase" and key and is_memory(agent_id, key):
+        return Address(agent_id, key=key)
+    return None
+
+
+async def _erase_with_progress(
+    context: RequestContext, memory: Address, options: dict[str, Any]
+) -> Response:
+    """Erase a memory and the recorded requests of its readers, of which there may be thousands."""
+
+    async def erase(progress: ProgressCallback) -> _memory.MemoryErasure:
+        return await _memory.erase(context.client, memory, progress, wait_s=ERASE_WAIT_S, **options)
+
+    async def render_outcome(result: _memory.MemoryErasure | None, error: str) -> str:
+        return await context.render(
+            "erased_memory.html",
+            erased=result and result.status,
+            error=error,
+            requests=result and result.requests,
+        )
+
+    page = await context.render("erasing.html", name=memory.name)
+    return page_with_progress(page, erase, render_outcome)
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,12 +295,16 @@ async def show(context: RequestContext) -> Response:
         else:
             await wait_until_visible(context, commit_ts)
             return RedirectResponse(result, 303) if isinstance(result, str) else result
-    erasure_preview = None
+    erasure_preview = requests = None
     # Without a quorum, the dry run would block until it times out.
     if change.run is _erase and context.console.nodes.has_quorum:
         # Submitting the form reports the same error.
         with suppress(StatehouseError):
-            erasure_preview = await _erasure(context, dry_run=True)
+            if memory := _memory_to_erase(context):
+                preview = await _memory.preview(context.client, memory, lambda _: None)
+                erasure_preview, requests = preview.status, preview.requests
+            else:
+                erasure_preview = await _erasure(context, dry_run=True)
     value, current, hint = await _current_value(context)
     return context.page(
         "change.html",
@@ -273,6 +319,7 @@ async def show(context: RequestContext) -> Response:
         is_editable=not (hint and context.number("from")),
         key=context.text("key"),
         note=change.note.format(at=context.text("at")),
+        requests=requests,
         served_at=form.get("served_at", current.served_at if current is not None else 0),
         value=form.get("value", value),
         version=form.get("version", current.version if current is not None else 0),

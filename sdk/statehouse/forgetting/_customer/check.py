@@ -138,9 +138,10 @@ class _Reader:
                 places.add(_memory_or_agent(occurrence.address))
             else:
                 self.result.occurrences.add(occurrence)
+        was_erased = Coverage(Item("agent", address) for address in erased)
         for version in earlier.unsearchable:
             address = Address(version.agent_id, key=version.key)
-            if version.is_inherited or any(scope.contains(address) for scope in erased):
+            if version.is_inherited or address in was_erased:
                 places.add(_memory_or_agent(address))
             else:
                 self.result.add_unsearchable(version)
@@ -228,7 +229,10 @@ def finding_of(address: Address, occurrences: Iterable[Occurrence]) -> Finding:
     """Describe the occurrences in one thread, memory or agent."""
     places, text_numbers = set(), set()
     for occurrence in occurrences:
-        places.add(_PLACE_DESCRIPTIONS.get(occurrence.place, occurrence.place))
+        if occurrence.place == "value" and occurrence.address.is_in_requests:
+            places.add("a recorded model request")
+        else:
+            places.add(_PLACE_DESCRIPTIONS.get(occurrence.place, occurrence.place))
         text_numbers.add(occurrence.text_number)
     return Finding(
         name=_name_of(address),

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final, Literal, get_args
@@ -13,6 +13,7 @@ from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError
+from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.models.state import Model
 
@@ -21,7 +22,7 @@ RUN_ID_PREFIX: Final = "forget-"
 ProgressCallback = Callable[[str], object]
 """Receives a line of text that describes the current step, and replaces the previous line."""
 
-ItemKind = Literal["thread", "memory", "agent", "copy"]
+ItemKind = Literal["thread", "memory", "agent", "copy", "requests"]
 ItemState = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
 GapKind = Literal["no-user", "lost-link", "unsearched"]
 
@@ -31,11 +32,14 @@ LIMITS: Final = (
 )
 UNREADABLE: Final = "you may not read every agent in this namespace, so data may have been missed"
 
+REQUESTS_GROUP: Final = "recorded-requests"
+"""The name that decides all proposals of recorded requests at once."""
+
 SEARCHED_CHARS_MAX: Final = 250
 """How much of a long id is searched for. That finds candidates, which are then compared exactly."""
 
 _CHECK_CHARS_MAX: Final = 256
-_GAP_NAMES_SHOWN: Final = 5
+_NAMES_SHOWN: Final = 5
 _WHOLE_NUMBER: Final = re.compile(r"\s*[-+]?[0-9]+\s*")
 _FIELD_WITH_NUMBER: Final = re.compile(r"""[^\W\d]["']?\s*[:=]\s*-?[0-9]+\s*(?:[,})]|$)""")
 """As in `days: 30`, `days=30` or `{"days": 30}`."""
@@ -224,6 +228,11 @@ class Address:
         return self.agent_id.startswith(store_layout.AGENTS)
 
     @property
+    def is_in_requests(self) -> bool:
+        """Whether it covers only recorded model requests of a thread."""
+        return (self.key or self.prefix).startswith(REQUESTS_PREFIX)
+
+    @property
     def name(self) -> str:
         """Its name in the console and the CLI."""
         if self.key:
@@ -263,7 +272,8 @@ class Item:
 
     Attributes:
         kind: `agent` if it has the customer's attributes but is no thread, and `copy` if a fork or
-            a merge may have copied values to or from it.
+            a merge may have copied values to or from it. `requests` are the recorded model requests
+            of a thread, without its conversation.
         address: Where it is stored.
         why: Why it is proposed, or why it is not erased.
         group: The customer's memory namespace that it is in, if any. One decision covers a group.
@@ -326,6 +336,49 @@ class Item:
             "other_writers": [user.condition for user in self.other_writers],
         }
         return {name: value for name, value in fields.items() if value}
+
+
+def requests_of(thread: str) -> Item:
+    """Return the item that stands for all recorded model requests of a thread."""
+    return Item("requests", Address(thread, prefix=REQUESTS_PREFIX), group=REQUESTS_GROUP)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordedRequests(Model):
+    """The recorded model requests of the threads that read some memories. See `requests.py`.
+
+    Attributes:
+        threads: The threads whose requests are erased, or in a preview would be.
+        failures: For each thread whose requests remain, why they do.
+        is_incomplete: Whether there may be further threads, which the caller may not read.
+    """
+
+    threads: tuple[str, ...] = ()
+    failures: dict[str, str] = field(default_factory=dict)
+    is_incomplete: bool = False
+
+    @property
+    def summary(self) -> str:
+        """A phrase that counts `threads`, and names the first few."""
+        return (
+            f"the recorded model requests of {len(self.threads):,} thread(s) that may quote an"
+            f" erased memory ({_first_names(self.threads)}); their conversations stay"
+        )
+
+    def without(self, threads: Container[str]) -> "RecordedRequests":
+        """Return the same, except for some threads."""
+        return replace(
+            self,
+            threads=tuple(name for name in self.threads if name not in threads),
+            failures={name: why for name, why in self.failures.items() if name not in threads},
+        )
+
+
+def _first_names(names: Sequence[str]) -> str:
+    listed = ", ".join(names[:_NAMES_SHOWN])
+    if len(names) > _NAMES_SHOWN:
+        listed += f" and {len(names) - _NAMES_SHOWN:,} more"
+    return listed
 
 
 class Coverage:
@@ -446,10 +499,7 @@ class Gap:
     @property
     def examples(self) -> str:
         """The first few names."""
-        examples = ", ".join(self.names[:_GAP_NAMES_SHOWN])
-        if self.count > _GAP_NAMES_SHOWN:
-            examples += f" and {self.count - _GAP_NAMES_SHOWN:,} more"
-        return examples
+        return _first_names(self.names)
 
 
 @dataclass(frozen=True, slots=True)
@@ -463,6 +513,8 @@ class Report:
         gaps: What could not be attributed or searched. None of them is empty.
         unlinked: The memories that were written outside any thread, and are not in `items`.
         imported_for_others: How many imported memories are named after other known users.
+        requests: Those of the threads that read the erased or selected memories. Their failures
+            are in `items` too.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
@@ -474,6 +526,7 @@ class Report:
     gaps: tuple[Gap, ...] = ()
     unlinked: tuple[str, ...] = ()
     imported_for_others: int = 0
+    requests: RecordedRequests = field(default_factory=RecordedRequests)
     check: Check | None = None
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
@@ -610,6 +663,7 @@ class Report:
         ]
         document["unlinked"] = list(self.unlinked)
         document["imported_for_others"] = self.imported_for_others
+        document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)
         return document

@@ -36,6 +36,7 @@ from statehouse.forgetting._customer.model import (
     ProgressCallback,
     Report,
     Request,
+    requests_of,
     user_conditions,
 )
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
@@ -310,7 +311,7 @@ class Planner:
         self._leads.append(_Lead(item, erased_at=erasure.commit_ts))
 
         was_written_again = any(copy.relation == "newer" for copy in dry_run.remaining)
-        if was_written_again and item.kind != "memory":
+        if was_written_again and item.kind not in ("memory", "requests"):
             # If the thread named the customer again, it would have been selected. With no user it
             # may still be theirs, as when a late job writes a draft, so it is proposed.
             if not await self._threads.users_of(address.agent_id):
@@ -365,6 +366,8 @@ class Planner:
 
     def _propose_copies(self, item: Item, dry_run: ErasureStatus) -> None:
         """Propose the ancestors, forks and merge partners that the item's erasure leaves."""
+        if item.kind == "requests":
+            return  # The search that led to them has also covered those of related threads.
         kind: ItemKind = "memory" if item.kind == "memory" else "copy"
         for copy in dry_run.remaining:
             if relation := _RELATION_DESCRIPTIONS.get(copy.relation):
@@ -415,12 +418,16 @@ class Planner:
     async def _propose_findings(self, occurrences: Iterable[Occurrence]) -> None:
         """Propose the threads and memories that have a checked text, and are not yet items."""
         not_erased = Coverage(item for item in self._items.values() if item.state != "erased")
+        selected = Coverage(item for item in self._items.values() if item.state == "selected")
         found: dict[Item, list[Occurrence]] = {}
         for occurrence in occurrences:
             # What a fork inherits is found in its ancestor too, and is erased there.
             if not occurrence.is_erasable or occurrence.is_inherited:
                 continue
-            if occurrence.address in not_erased:
+            # The requests of a thread that is kept can still be erased.
+            if occurrence.address in (
+                selected if occurrence.address.is_in_requests else not_erased
+            ):
                 continue
             item = await self._item_to_erase(occurrence.address)
             if item is not None:
@@ -431,16 +438,21 @@ class Planner:
             if item.kind == "thread":
                 users = await self._threads.users_of(item.address.agent_id)
                 why += f", and it has {describe_users(users)}"
+            elif item.kind == "requests":
+                why += "; erasing this thread's requests keeps its conversation"
             # If the request has erased it before, the text was written there since.
             self._items.pop(item.address, None)
-            self._propose(item.kind, item.address, why=why)
+            self._new_proposals.append(replace(item, why=why, state="proposed"))
 
     async def _item_to_erase(self, address: Address) -> Item | None:
         """Return the smallest item whose erasure removes a text that was found at an address.
 
-        A thread repeats its messages in many keys, so it goes as a whole. In any other agent only
-        the key does: the other keys of `crm` or of the store may be other customers'.
+        A thread repeats its messages in many keys, so it goes as a whole, unless the text is in its
+        recorded requests. In any other agent only the key does: the other keys of `crm` or of the
+        store may be other customers'.
         """
+        if address.is_in_requests:
+            return requests_of(address.agent_id)
         if not address.is_in_store:
             self._progress(f"Examining {address.agent_id}")
             history = await self._threads.history_of(address.agent_id)
@@ -522,9 +534,17 @@ class Planner:
         reported = []
         for item in self._items.values():
             is_undecided = item.state in ("proposed", "shared")
-            if not (is_undecided and _is_part_of_another(item, containers)):
+            is_part = is_undecided and _is_part_of_another(item, containers)
+            if not (is_part or self._awaits_its_thread(item)):
                 reported.append(item)
         return tuple(reported)
+
+    def _awaits_its_thread(self, item: Item) -> bool:
+        """Return whether these are proposed requests of a thread that is itself undecided."""
+        if item.kind != "requests" or item.state != "proposed":
+            return False
+        thread = self._items.get(Address(item.address.agent_id))
+        return thread is not None and thread.state in ("proposed", "shared")
 
     def _note_unknown(self, text: str) -> None:
         if text not in self._unknown:

@@ -23,6 +23,9 @@ that was missed or written meanwhile is still `selected`. Both plans share their
 *check* (`check.py`) uses neither: it searches every stored version for texts that the operator
 knows. What it finds is proposed too.
 
+After the items, `forget` erases the recorded model requests of the threads that read an erased
+memory (`requests.py`). Those need no decision, because the conversations stay.
+
 Finding nothing is not proof where the evidence is missing. So the report also has *gaps*
 (`gaps.py`): the threads without a user, the memories whose thread is gone, and the values that the
 check cannot read. The operator accepts a gap by its kind and its size, and `forget` records that.
@@ -56,15 +59,18 @@ from statehouse.errors import (
     PermissionDeniedError,
     StatehouseError,
 )
-from statehouse.forgetting._customer import check, gaps, memories
+from statehouse.forgetting._customer import check, gaps, memories, requests
 from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
 from statehouse.forgetting._customer.model import (
+    REQUESTS_GROUP,
     UNREADABLE,
     Address,
     Item,
     ProgressCallback,
+    RecordedRequests,
     Report,
     Request,
+    requests_of,
 )
 from statehouse.forgetting._customer.plan import Planner
 from statehouse.forgetting._failures import failure_of_item, interruption
@@ -102,7 +108,12 @@ async def preview(
     found = await (search or check.Search()).run(client, request.checks, progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     await _reject_ineffective_decisions(client, plan)
-    plan = _add_check(plan, found, assume_erased=plan.having("selected"))
+    selected = plan.having("selected")
+    recorded = await _find_requests(client, plan, plan.having("erased"), selected, progress)
+    plan = _add_requests(plan, recorded)
+    assume_erased = selected + [requests_of(thread) for thread in plan.requests.threads]
+    plan = _without_proposals_of(plan, assume_erased)
+    plan = _add_check(plan, found, assume_erased=assume_erased)
     return await _add_gaps(client, plan, progress)
 
 
@@ -157,6 +168,9 @@ async def forget(
 
         # An earlier attempt may have been interrupted before the disks were cleared.
         erased_items = plan.having("erased") + attempt.in_doubt + attempt.erased_items
+        recorded = await _find_requests(client, plan, erased_items, [], progress)
+        attempt.requests = await requests.erase(client, recorded, metadata, progress)
+        erased_items += map(requests_of, attempt.requests.threads)
         waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
 
         report = await _verify(
@@ -181,6 +195,7 @@ async def _verify(
 ) -> Report:
     """Read the state of a request anew, after an attempt to erase it."""
     erased = [erasure.item.address for erasure in attempt.erasures] + list(attempt.failures)
+    erased += [requests_of(thread).address for thread in attempt.requests.threads]
     found = await search.run(client, request.checks, progress, erased=erased)
     report = await Planner(client, request, progress).read(
         now, occurrences=found.occurrences, just_erased=attempt.erasures
@@ -192,8 +207,69 @@ async def _verify(
             items.append(replace(item, state="failed", why=attempt.failures[item.address]))
         else:
             items.append(item)
-    report = _add_check(replace(report, items=tuple(items)), found)
-    return await _add_gaps(client, report, progress)
+    report = _add_requests(replace(report, items=tuple(items)), attempt.requests)
+    return await _add_gaps(client, _add_check(report, found), progress)
+
+
+async def _find_requests(
+    client: AsyncStatehouse,
+    plan: Report,
+    erased: list[Item],
+    to_erase: list[Item],
+    progress: ProgressCallback,
+) -> RecordedRequests:
+    """Return the recorded requests that go with the memories among some items."""
+    erased_memories, memories_to_erase = _memories_in(erased), _memories_in(to_erase)
+    # If an earlier attempt cannot be read back, only the decisions lead to what it has erased.
+    lost_names = set() if _reads_back_attempts(plan) else plan.request.erase
+    if not (erased_memories or memories_to_erase or lost_names):
+        return RecordedRequests()
+    if not await requests.has_recorded(client):
+        return RecordedRequests()
+    for name in sorted(lost_names):
+        with suppress(InvalidRequestError, PermissionDeniedError):  # It may be a thread's name.
+            erased_memories += _memories_in(await memories.resolve_name(client, name))
+    found = await requests.find(
+        client, progress, erased=erased_memories, to_erase=memories_to_erase
+    )
+
+    spared = set()
+    for item in to_erase:
+        if item.address.is_whole_agent:
+            spared.update(item.agent_ids)  # Their requests go with them.
+    for thread in (*found.threads, *found.failures):
+        if not plan.request.keep.isdisjoint([requests_of(thread).name, REQUESTS_GROUP]):
+            spared.add(thread)
+    return found.without(spared)
+
+
+def _memories_in(items: list[Item]) -> list[Address]:
+    """Return the addresses in the store that some items cover, also in forks of its agents."""
+    addresses = []
+    for item in items:
+        if item.address.is_in_store or item.kind == "memory":
+            addresses += [item.address.in_agent(agent_id) for agent_id in item.agent_ids]
+    return addresses
+
+
+def _add_requests(report: Report, recorded: RecordedRequests) -> Report:
+    """Return a report with the requests of the memories' readers, and an item for each failure."""
+    items = {item.address: item for item in report.items}
+    for thread, why in recorded.failures.items():
+        failed = replace(requests_of(thread), state="failed", why=why)
+        items[failed.address] = failed
+    report = replace(report, items=tuple(items.values()), requests=recorded)
+    return report.with_unknown(UNREADABLE) if recorded.is_incomplete else report
+
+
+def _without_proposals_of(plan: Report, erased_anyway: list[Item]) -> Report:
+    """Return a plan without the proposals of requests that need no decision."""
+    addresses = {item.address for item in erased_anyway}
+    items = []
+    for item in plan.items:
+        if item.state != "proposed" or item.address not in addresses:
+            items.append(item)
+    return replace(plan, items=tuple(items))
 
 
 async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -> None:
@@ -217,7 +293,7 @@ async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -
 def _unknown_names_to_erase(plan: Report) -> list[str]:
     """Return the names that the request accepts, but that stand for nothing in the plan."""
     # A script accepts a namespace that it names even if this customer has nothing there.
-    known_names = set(plan.request.memories)
+    known_names = {*plan.request.memories, REQUESTS_GROUP}
     for item in plan.items:
         known_names.update([item.name, item.group, *item.forks])
     chosen_memories = []
@@ -267,11 +343,13 @@ class _Attempt:
         erasures: One for each erased item, and one for each of its forks.
         failures: Why each of the other items could not be erased.
         in_doubt: The failed items whose erasure may have committed.
+        requests: The recorded requests of the erased memories' readers.
     """
 
     erasures: list[Erasure] = field(default_factory=list)
     failures: dict[Address, str] = field(default_factory=dict)
     in_doubt: list[Item] = field(default_factory=list)
+    requests: RecordedRequests = field(default_factory=RecordedRequests)
 
     @property
     def erased_items(self) -> list[Item]:
@@ -285,9 +363,16 @@ def _in_erasure_order(plan: Report) -> list[Item]:
     items = plan.having("selected")[::-1]
     # A run can write memories until its thread is erased. So threads go first, provided that a
     # repeat can read their erasures back, and follow those instead.
-    if plan.request.may_store_run_id and UNREADABLE not in plan.unknown:
+    if _reads_back_attempts(plan):
         items.sort(key=lambda item: item.kind != "thread")
+    # Until a memory is erased, a turn can read it and record it again.
+    items.sort(key=lambda item: item.kind == "requests")
     return items
+
+
+def _reads_back_attempts(plan: Report) -> bool:
+    """Return whether a repeat of a request finds the erasures of its earlier attempts."""
+    return plan.request.may_store_run_id and UNREADABLE not in plan.unknown
 
 
 async def _erase_items(

@@ -9,8 +9,9 @@ history, and so a repeat finds the same threads.
 See docs/design/data-lifecycle.md#recorded-requests.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse
@@ -53,7 +54,6 @@ async def find(
     *,
     erased: Iterable[Address] = (),
     to_erase: Iterable[Address] = (),
-    is_spared: Callable[[str], bool] = lambda _: False,
 ) -> RecordedRequests:
     """Return the threads that have recorded requests, and read some memories. It writes nothing.
 
@@ -62,7 +62,6 @@ async def find(
         progress: Receives the current step.
         erased: Memories or their namespaces. What was written there after the erasure is left out.
         to_erase: More of them, of which every version counts.
-        is_spared: Given a thread's agent, returns whether to leave it out.
     """
     versions = []
     for addresses, only_erased in ((erased, True), (to_erase, False)):
@@ -82,7 +81,7 @@ async def find(
             # A dry run lists a fork here if its id was used before, or if the caller is denied.
             with_records.update(copy.agent for copy in dry_run.remaining if copy.relation == "fork")
 
-    threads = sorted(thread for thread in with_records if not is_spared(thread))
+    threads = sorted(with_records)
     denied = await _denied(client, threads)
     return RecordedRequests(
         threads=tuple(thread for thread in threads if thread not in denied),
@@ -133,14 +132,11 @@ async def _versions_at(
     result = []
     for key in sorted({write.key for write in writes}):
         history = [row async for row in client.history(address.agent_id, key, preview_bytes=0)]
-        covered = [row for row in history if row.erased or not only_erased]
+        covered = [row.version for row in history if row.erased or not only_erased]
         # A trimmed entry stands for all versions up to the next entry. Their readers may be known.
-        for row, following in zip(history, history[1:], strict=False):
-            if row.trimmed:
-                covered.append(following)
+        covered += [following.version - 1 for row, following in pairwise(history) if row.trimmed]
         if covered:
-            last = max(row.version for row in covered)
-            result.append(_Versions(address.agent_id, key, history[0].version or 1, last))
+            result.append(_Versions(address.agent_id, key, history[0].version or 1, max(covered)))
     return result
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels
@@ -15,6 +14,7 @@ from statehouse.conversations._threads.threads import labels_at
 from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
+from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
 

@@ -5,7 +5,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
@@ -19,6 +18,7 @@ from statehouse.conversations.model import THREAD_DELETED
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import remove_if_empty
+from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
     CHECKPOINTS,

@@ -5,12 +5,12 @@ from typing import Any, Final
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, is_copy_incomplete
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
+from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.integrations.langgraph._format.store_layout import AGENTS, is_memory
 from statehouse.integrations.langgraph._transfer.exporter.comparison import Differences, compare

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
-from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse import AsyncStatehouse, StateResult
 from statehouse.errors import AgentNotFoundError
+from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
