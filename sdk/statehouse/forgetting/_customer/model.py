@@ -350,11 +350,13 @@ class RecordedRequests(Model):
     Attributes:
         threads: The threads whose requests are erased, or in a preview would be.
         failures: For each thread whose requests remain, why they do.
+        kept: The threads whose requests the operator has decided to keep.
         is_incomplete: Whether there may be further threads, which the caller may not read.
     """
 
     threads: tuple[str, ...] = ()
     failures: dict[str, str] = field(default_factory=dict)
+    kept: tuple[str, ...] = ()
     is_incomplete: bool = False
 
     @property

@@ -534,7 +534,9 @@ class Planner:
         reported = []
         for item in self._items.values():
             is_undecided = item.state in ("proposed", "shared")
-            is_part = is_undecided and _is_part_of_another(item, containers)
+            # Keeping `recorded-requests` means those of the threads that stay.
+            is_kept_requests = (item.kind, item.state) == ("requests", "kept")
+            is_part = (is_undecided or is_kept_requests) and _is_part_of_another(item, containers)
             if not (is_part or self._awaits_its_thread(item)):
                 reported.append(item)
         return tuple(reported)

@@ -233,31 +233,33 @@ async def _find_requests(
         client, progress, erased=erased_memories, to_erase=memories_to_erase
     )
 
-    spared = set()
-    for item in to_erase:
-        if item.address.is_whole_agent:
-            spared.update(item.agent_ids)  # Their requests go with them.
+    # The requests of the customer's own threads go with those threads.
+    whole_agents = [item for item in to_erase if item.address.is_whole_agent]
+    found = found.without({agent_id for item in whole_agents for agent_id in item.agent_ids})
+    kept = set()
     for thread in (*found.threads, *found.failures):
         if not plan.request.keep.isdisjoint([requests_of(thread).name, REQUESTS_GROUP]):
-            spared.add(thread)
-    return found.without(spared)
+            kept.add(thread)
+    return replace(found.without(kept), kept=tuple(sorted(kept)))
 
 
 def _memories_in(items: list[Item]) -> list[Address]:
-    """Return the addresses in the store that some items cover, also in forks of its agents."""
+    """Return the addresses in the store that some items cover, with their forks."""
     addresses = []
     for item in items:
-        if item.address.is_in_store or item.kind == "memory":
-            addresses += [item.address.in_agent(agent_id) for agent_id in item.agent_ids]
-    return addresses
+        addresses += [item.address.in_agent(agent_id) for agent_id in item.agent_ids]
+    return [address for address in addresses if address.is_in_store]
 
 
 def _add_requests(report: Report, recorded: RecordedRequests) -> Report:
-    """Return a report with the requests of the memories' readers, and an item for each failure."""
+    """Return a report with the requests of the memories' readers, and items for those that stay."""
     items = {item.address: item for item in report.items}
     for thread, why in recorded.failures.items():
         failed = replace(requests_of(thread), state="failed", why=why)
         items[failed.address] = failed
+    for thread in recorded.kept:
+        kept = replace(requests_of(thread), state="kept", why="they may quote an erased memory")
+        items.setdefault(kept.address, kept)
     report = replace(report, items=tuple(items.values()), requests=recorded)
     return report.with_unknown(UNREADABLE) if recorded.is_incomplete else report
 

@@ -11,6 +11,7 @@ See docs/design/data-lifecycle.md#recorded-requests.
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
@@ -119,7 +120,7 @@ async def erase(
         if left.key_count:
             failures[thread] = "they are readable despite their erasure"
     erased = tuple(thread for thread in erased_at if thread not in failures)
-    return RecordedRequests(threads=erased, failures=failures, is_incomplete=found.is_incomplete)
+    return replace(found, threads=erased, failures=failures)
 
 
 async def _versions_at(
