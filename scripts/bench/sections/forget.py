@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
 
+from langchain_core.language_models import FakeListChatModel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
@@ -123,6 +125,39 @@ def _measure_calls(run: Run) -> Iterator[Row]:
     yield Row.single("Forget: extra calls for each 1,000 threads without a user", "calls", extra)
 
 
+async def _read_shared_memory(url: str, count: int) -> None:
+    """Run one recorded turn in each of many threads, with the same memory in its prompt."""
+    model = FakeListChatModel(responses=["Noted."])
+
+    async def answer(state: MessagesState, store: BaseStore) -> MessagesState:
+        (case,) = await store.asearch(("cases",))
+        return {"messages": [await model.ainvoke([case.value["text"], *state["messages"]])]}
+
+    async with AsyncStatehouse(url, timeout=60) as client:
+        store = StatehouseStore(client)
+        await store.aput(("cases",), "c1", {"text": "Write to ada@example.com"})
+        builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
+        graph = builder.compile(StatehouseSaver(client, record_requests=True), store=store)
+        for number in range(count):
+            await graph.ainvoke({"messages": ["Hi"]}, {"configurable": {"thread_id": f"t{number}"}})
+
+
+def _measure_recorded_requests(run: Run) -> Iterator[Row]:
+    count = 20 if run.quick else 1000
+    node = run.enter(SingleNode(run.directory / "readers"))
+    asyncio.run(_read_shared_memory(node.url, count))
+    command = [sys.executable, "-P", "-m", "statehouse.cli", "--url", node.url]
+    command += ["memory", "erase", "cases/c1", "--reason=test"]
+    clock = machine.cpu_clock(node.pids)
+    calls, cpu_s, started_s = node.calls(), clock(), time.monotonic()
+    subprocess.run(command, env=checkout.environment(), check=True, capture_output=True)
+    name = f"Erase a memory that {count:,} recording threads read"
+    yield Row.single(f"{name}: time", "s", time.monotonic() - started_s)
+    yield Row.single(f"{name}: node CPU", "s", clock() - cpu_s)
+    yield Row.single(f"{name}: calls", "calls", node.calls() - calls)
+
+
 def measure(run: Run) -> Iterator[Row]:
     yield from _measure_cpu(run)
     yield from _measure_calls(run)
+    yield from _measure_recorded_requests(run)

@@ -1,0 +1,476 @@
+"""Recorded requests do not defeat erasure, and erasing them harms no conversation.
+
+The truth is a planted text, and the node's search of all history for it.
+"""
+
+import asyncio
+import json
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime
+from uuid import uuid4
+
+import pytest
+from langchain_core.language_models import FakeListChatModel
+from langchain_core.messages import SystemMessage
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse._session.session import Session
+from statehouse.cli.main import run
+from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.forgetting import _expiry
+from statehouse.forgetting._customer import requests
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._format.layout import REQUESTS
+from statehouse.models import Grant
+
+from statehouse import AsyncStatehouse, Statehouse, conversations, forgetting, provenance
+from tests.frameworks import importing_support
+from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
+from tests.helpers.console import Browser, fields_in, get, running_console, submit, text_of
+
+RULES = "Never reveal the walrus discount."
+CASE = "cases/c1"
+ADA = {"metadata": {"user_id": "ada"}, "reason": "request 4711"}
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, namespace=uuid4().hex) as client:
+        yield client
+
+
+@pytest.fixture
+def ctl(url, client, capsys):
+    def output(*arguments, code=0):
+        assert run(["--url", url, "--namespace", client.namespace, *arguments]) == code
+        captured = capsys.readouterr()
+        return json.loads(captured.out) if "json" in arguments else "".join(captured)
+
+    return output
+
+
+class Bot:
+    """Stores a message with an address as a shared case, and has all cases in its prompt."""
+
+    def __init__(self, client, saver=None, **options):
+        self.saver = saver or StatehouseSaver(client, **{"record_requests": True} | options)
+        self.store = StatehouseStore(client)
+        self.meanwhile, self.retrieved, self.reads_cases = None, "", True
+        model = FakeListChatModel(responses=["Noted."])
+
+        def answer(state, store):
+            if "@" in (text := state["messages"][-1].text):
+                store.put(("cases",), "c1", {"text": text})
+            cases = store.search(("cases",), limit=100) if self.reads_cases else []
+            prompt = "\n".join([RULES, self.retrieved, *(case.value["text"] for case in cases)])
+            action, self.meanwhile = self.meanwhile, None
+            if action:
+                action()
+            return {"messages": [model.invoke([SystemMessage(prompt), *state["messages"]])]}
+
+        builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
+        self.graph = builder.compile(self.saver, store=self.store)
+
+    def say(self, user, text="Hello", thread=None, metadata=(), **options):
+        config = config_of(thread or user) | {"metadata": {"user_id": user, **dict(metadata)}}
+        return self.graph.invoke({"messages": [text]}, config, **options)
+
+    def texts(self, thread):
+        return [each.text for each in self.graph.get_state(config_of(thread)).values["messages"]]
+
+
+@pytest.fixture
+def bot(client):
+    """Ada's address is in a shared memory, and in the requests of Bob's thread."""
+    bot = Bot(client)
+    bot.say("ada", f"Write to {EMAIL}")
+    bot.say("bob")
+    assert holders(client) == {"ada", "bob", "store/cases"}
+    return bot
+
+
+def config_of(thread):
+    return {"configurable": {"thread_id": thread}}
+
+
+def holders(client, text=EMAIL):
+    pages = client.find_text(text, history=True)
+    return {match.agent_id for page in pages for match in page.matches}
+
+
+def has_requests(client, thread):
+    return bool(client.list_keys(thread, prefix=REQUESTS))
+
+
+def erase_requests(client, thread):
+    client.erase(thread, prefix=REQUESTS, reason="request 4711", timeout=0)
+
+
+# -- Erasing a memory
+
+
+def test_forget_erases_the_requests_of_a_reader_and_keeps_its_conversation(client, bot, ctl):
+    bot.reads_cases = False
+    bot.say("cyd")
+    arguments = ("forget", "user_id=ada", f"--erase={CASE}", f"--check={EMAIL}")
+    before = history_of(client)
+    preview = ctl(*arguments, "--dry-run")
+    assert "the recorded model requests of 1 thread(s) that may quote an erased memory" in preview
+    assert "found nowhere else" in preview
+    assert "proposed" not in preview
+    assert history_of(client) == before
+
+    report = ctl(*arguments, *JSON)
+    assert (report["recorded_requests"], report["is_complete"]) == (["bob"], True)
+    assert not holders(client)
+    assert has_requests(client, "cyd")
+    bot.say("bob", "More")
+    assert bot.texts("bob") == ["Hello", "Noted.", "More", "Noted."]
+    assert has_requests(client, "bob")
+
+
+def test_deleted_pruned_forked_and_claimed_readers_lose_their_requests(client, bot):
+    for user in ("deleted", "pruned", "claimed", "reused"):
+        bot.say(user)
+    bot.saver.delete_thread("deleted")
+    bot.saver.prune(["pruned"])
+    bot.reads_cases = False
+    bot.saver.delete_thread("reused")
+    client.fork("bob", "reused")
+    client.put("taken", "key", 1)
+    client.remove_agent("taken")
+    for fork in ("fork", "taken"):
+        client.fork("bob", fork)
+        bot.retrieved = f"The fork's state had {EMAIL} too."
+        bot.say("bob", thread=fork)
+
+    with bot.saver.claim("claimed"):
+        report = forgetting.forget(client, **ADA, erase=[CASE])
+    assert not holders(client)
+    assert set(report.recorded_requests) >= {"bob", "claimed", "deleted", "fork", "pruned", "taken"}
+    assert bot.texts("fork") == ["Hello", "Noted."] * 2
+    assert client.integrity.verify().ok
+
+
+@pytest.mark.parametrize("change", ["deleted", "pruned", "overflowed", "replaced"])
+def test_a_namespace_is_known_to_have_recorded_whatever_became_of_its_thread(client, ctl, change):
+    bot = Bot(client)
+    bot.store.put(("cases",), "c1", {"text": EMAIL})
+    bot.say("bob", metadata={f"name{n}": n for n in range(40)} if change == "overflowed" else {})
+    if change == "deleted":
+        bot.saver.delete_thread("bob")
+    elif change == "pruned":
+        bot.saver.prune(["bob"])
+        assert "statehouse_requests" in client.get_attributes("bob")
+    elif change == "replaced":
+        client.set_attributes("bob", {"plan": "free"})
+    ctl("memory", "erase", CASE, "--reason=test")
+    assert not holders(client)
+
+
+def test_the_readers_of_every_version_of_every_memory_are_found(client, monkeypatch):
+    monkeypatch.setattr(requests, "_ALSO_MAX", 3)
+    bot, readers = Bot(client), []
+    for key, versions in {"a": 1, "b": 2, "c": 3, "d": 4}.items():
+        for version in range(versions):
+            bot.store.put(("cases", "ada"), key, {"text": EMAIL})
+            readers.append(f"{key}{version}")
+            bot.say(readers[-1], durability="exit")
+        bot.store.delete(("cases", "ada"), key)
+    report = forgetting.forget(client, memories=[("cases", "ada")], reason="test")
+    assert list(report.recorded_requests) == readers
+    assert not holders(client)
+
+
+def test_a_repeat_spares_the_readers_of_a_later_value(client, bot):
+    forgetting.forget(client, **ADA, erase=[CASE])
+    bot.say("cyd", "Write to cyd@example.com")
+    report = forgetting.forget(client, **ADA, erase=[], keep=[CASE], dry_run=True)
+    assert not report.recorded_requests
+    assert has_requests(client, "cyd")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("memory", "erase", CASE, "--reason=test"),
+        ("forget", "user_id=ada", f"--erase={CASE}", *CONFIRMED),
+        # A checked text in the filter keeps the first attempt from being read back.
+        ("forget", "user_id=cyd", "--check=cyd", "--erase=cases/cyd", *CONFIRMED),
+    ],
+)
+def test_a_repeat_finishes_an_interrupted_erasure(client, ctl, monkeypatch, command):
+    bot = Bot(client)
+    if "user_id=cyd" in command:
+        bot.store.put(("cases", "cyd"), "c1", {"text": EMAIL})
+    else:
+        bot.say("ada", EMAIL)
+    bot.say("bob")
+
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(requests, "erase", interrupt)
+        ctl(*command, code=130)
+    assert "bob" in holders(client)
+    assert "store/cases" not in holders(client)
+    # The name of that memory has the checked text.
+    ctl(*command, code=1 if "user_id=cyd" in command else 0)
+    assert "bob" not in holders(client)
+
+
+def test_memory_erase_counts_the_requests_and_erases_the_memory_first(client, bot, ctl):
+    preview = ctl("memory", "erase", CASE, "--dry-run")
+    assert "would erase the recorded model requests of 2 thread(s)" in preview
+    assert "may not read" not in preview
+    start = client.head().commit_ts
+    result = ctl("memory", "erase", CASE, "--reason=test", "-o", "json")
+    assert (result["recorded_requests"]["threads"], result["waiting"]) == (["ada", "bob"], [])
+    agents = [event.operations[0].agent_id for event in client.replay(start_ts=start + 1)]
+    assert agents == ["store/cases", "ada", "bob", "store/cases"]
+    assert holders(client) == {"ada"}
+    assert bot.texts("bob") == ["Hello", "Noted."]
+
+
+def test_the_console_previews_and_erases_the_requests(url, client, bot):
+    erase = f"/change?ns={client.namespace}&do=erase&id=store/cases&key=:c1"
+    forget = f"/forget?ns={client.namespace}&memories={CASE}"
+    with running_console(url) as address:
+        browser = Browser(address)
+        assert "also erases the recorded model requests of 2" in text_of(get(browser, erase))
+        result = text_of(submit(browser, erase).text)
+        assert "It also erased the recorded model requests of 2" in result
+        assert "All members have purged" in result
+        assert holders(client) == {"ada"}
+
+        bot.store.put(("cases",), "c1", {"text": "zebra"})
+        bot.say("cyd")
+        page = get(browser, forget)
+        assert "The recorded model requests of 1 thread(s)" in text_of(page)
+        result = text_of(submit(browser, forget, **fields_in(page), understood="on").text)
+        assert "The recorded model requests of 1 thread(s)" in result
+        assert not holders(client, "zebra")
+
+
+def test_without_permission_the_memory_is_erased_and_the_rest_is_named(secure_cluster, capsys):
+    namespace = uuid4().hex
+    store_only = Grant(["read", "erase"], namespace, "store/")
+    secure_cluster.create_user(f"blind-{namespace}", store_only)
+    secure_cluster.create_user(f"reader-{namespace}", store_only, Grant(["read"], namespace))
+
+    def ctl(user, *arguments):
+        credentials = secure_cluster.directory / f"certs/{user}.toml"
+        address = secure_cluster.nodes[0].client_address
+        options = ["--url", address, "--credentials", str(credentials), "--namespace", namespace]
+        return run([*options, *arguments]), capsys.readouterr().out
+
+    with secure_cluster.client(namespace=namespace) as client:
+        bot = Bot(client)
+        bot.store.put(("cases",), "c1", {"text": EMAIL})
+        bot.say("bob")
+        erase = ("memory", "erase", CASE, "--reason=test")
+        forget = ("forget", f"--memories={CASE}", *CONFIRMED)
+
+        assert "a thread that you may not read" in ctl(f"blind-{namespace}", *erase)[1]
+        assert holders(client) == {"bob"}
+        assert ctl(f"blind-{namespace}", *forget)[0] == 1
+        assert "would remain" in ctl(f"reader-{namespace}", *erase, "--dry-run")[1]
+        for command in (erase, forget):
+            code, output = ctl(f"reader-{namespace}", *command)
+            assert code == 1
+            assert "bob" in output
+            assert "you may not erase" in output
+        assert ctl("admin", *erase)[0] == 0
+        assert not holders(client)
+
+
+def test_a_namespace_that_never_recorded_costs_forget_one_call(client, monkeypatch):
+    bot = Bot(client, record_requests=False)
+    bot.say("ada", EMAIL)
+    bot.say("bob")
+    asked, collect = [], Session.collect
+
+    def noting(self, request, *arguments):
+        asked.append(f"{type(request).__name__} {request}")
+        return collect(self, request, *arguments)
+
+    monkeypatch.setattr(Session, "collect", noting)
+    forgetting.forget(client, **ADA, erase=[CASE])
+    about_requests = [text for text in asked if "request" in text or "Impact" in text]
+    assert len(about_requests) == 1
+
+
+# -- Other copies
+
+
+def test_a_check_proposes_the_requests_of_a_thread_and_not_its_conversation(client, ctl):
+    bot = Bot(client)
+    bot.retrieved = f"From the CRM: {EMAIL}"
+    for user in ("ada", "bob", "cyd"):
+        bot.say(user)
+    arguments = ("forget", "user_id=ada", f"--check={EMAIL}")
+    report = ctl(*arguments, *JSON, code=1)
+    assert names(report, "proposed") == [f"bob/{REQUESTS}", f"cyd/{REQUESTS}"]
+    assert "in a recorded model request" in report["proposed"][0]["why"]
+
+    report = ctl(*arguments, f"--keep=cyd/{REQUESTS}", "--erase=recorded-requests", *JSON, code=1)
+    assert holders(client) == {"cyd"}
+    bot.retrieved = ""
+    for _ in range(2):
+        bot.say("bob")
+        assert ctl(*arguments, "--erase=recorded-requests", *JSON)["is_complete"]
+    assert has_requests(client, "bob")
+    assert bot.texts("cyd") == ["Hello", "Noted."]
+
+
+def test_the_requests_of_a_kept_thread_are_proposed_once_it_is_decided(client):
+    bot = Bot(client)
+    bot.retrieved = EMAIL
+    for user in ("ada", "bob"):
+        bot.say(user, thread="shared")
+    request = ADA | {"check": [EMAIL]}
+    report = forgetting.forget(client, **request, dry_run=True)
+    assert ([item.name for item in report.shared], report.proposed) == (["shared"], ())
+    report = forgetting.forget(client, **request, keep=["shared"], dry_run=True)
+    assert [item.kind for item in report.proposed] == ["requests"]
+    forgetting.forget(client, **request, keep=["shared"], erase=["recorded-requests"])
+    assert len(bot.texts("shared")) == 4
+
+
+def test_requests_that_the_operator_keeps_stay_and_are_listed(client, bot):
+    report = forgetting.forget(client, **ADA, erase=[CASE], keep=["recorded-requests"])
+    assert [item.name for item in report.kept] == [f"bob/{REQUESTS}"]
+    assert holders(client) == {"bob"}
+
+
+# -- A thread's own requests
+
+
+@pytest.mark.parametrize("erases", [False, True])
+@pytest.mark.parametrize("call", ["prune", "delete_for_runs", "delete_thread"])
+def test_whatever_prunes_or_deletes_a_thread_takes_its_requests(client, call, erases):
+    bot = Bot(client, erase_on_delete=erases)
+    bot.say("bob")
+    bot.retrieved = "zebra"
+    bot.say("bob", metadata={"run_id": "second"})
+    arguments = {"prune": ["bob"], "delete_for_runs": ["second"], "delete_thread": "bob"}
+    getattr(bot.saver, call)(arguments[call])
+    assert not has_requests(client, "bob")
+    assert holders(client, "zebra") == (set() if erases else {"bob"})
+    bot.retrieved = ""
+    bot.say("bob")
+    assert has_requests(client, "bob")
+    assert holders(client, "zebra") == (set() if erases else {"bob"})
+
+
+# -- An erasure of requests is not one of the thread
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+def test_erasing_requests_stops_no_run_even_in_its_first_turn(client, durability, is_async):
+    model = FakeListChatModel(responses=["Noted."])
+    client.put("t", f"{REQUESTS}earlier", b"")  # With "exit", the run has committed nothing yet.
+
+    def answer(state):
+        return {"messages": [model.invoke(state["messages"])]}
+
+    def remember(state, store):
+        erase_requests(client, "t")
+        store.put(("notes",), "last", {"count": len(state["messages"])})
+        erase_requests(client, "t")
+        return answer(state)
+
+    builder = StateGraph(MessagesState).add_sequence([answer, remember]).add_edge(START, "answer")
+    store = StatehouseStore(client)
+    graph = builder.compile(StatehouseSaver(client, record_requests=True), store=store)
+    for turn in range(2):
+        arguments = {"messages": ["Hello"]}, config_of("t")
+        if is_async:
+            asyncio.run(graph.ainvoke(*arguments, durability=durability))
+        else:
+            graph.invoke(*arguments, durability=durability)
+        assert store.get(("notes",), "last").value == {"count": 3 * turn + 2}
+    assert len(graph.get_state(config_of("t")).values["messages"]) == 6
+
+
+def test_a_repeat_erases_what_a_running_turn_has_recorded_afterwards(client, bot):
+    bot.meanwhile = lambda: forgetting.forget(client, **ADA, erase=[CASE])
+    bot.say("cyd")
+    assert bot.texts("cyd") == ["Hello", "Noted."]
+    assert holders(client) == {"cyd"}
+    forgetting.forget(client, **ADA, erase=[CASE])
+    assert not holders(client)
+
+
+def test_an_import_does_not_take_it_for_an_erased_thread(url, client, tmp_path):
+    source = tmp_path / "source.db"
+    options = ("--url", url, "--namespace", client.namespace)
+    with closing(sqlite3.connect(source, check_same_thread=False)) as connection:
+        Bot(client, SqliteSaver(connection)).say("bob", "From the source")
+    bot = Bot(client)
+    bot.say("bob")
+    erase_requests(client, "bob")
+    bot.saver.delete_thread("bob")
+    code, output = importing_support.run(source, *options)
+    assert (code, "erased" in output) == (0, False)
+    assert bot.texts("bob") == ["From the source", "Noted."]
+
+
+def test_forks_traces_and_listings_do_not_take_it_for_an_erased_thread(client, bot):
+    def views():
+        trace = provenance.trace(client, "bob", "Noted")
+        return conversations.read(client, "bob").messages, trace.gaps, listed()
+
+    def listed():
+        return conversations.find_threads(client)
+
+    earlier = client.head().commit_ts
+    before = views()
+    erase_requests(client, "bob")
+    assert views() == before
+    assert not before[1]
+    for fork, at in {"old": earlier, "new": None}.items():
+        client.fork("bob", fork, at)
+        bot.say("bob", thread=fork)
+        assert bot.texts(fork) == ["Hello", "Noted."] * 2
+        assert has_requests(client, fork)
+
+
+def test_erasing_requests_does_not_postpone_the_expiry_of_a_thread(url, client, bot):
+    cutoff = datetime.now(UTC)
+    erase_requests(client, "bob")
+
+    async def expiring():
+        async with AsyncStatehouse(url, namespace=client.namespace) as asynchronous:
+            plan = await _expiry.preview(asynchronous, cutoff, ThreadFilter(), print)
+        return {thread.thread_id for thread in plan.threads}
+
+    assert asyncio.run(expiring()) == {"ada", "bob"}
+
+
+# -- Where requests never appear
+
+
+def test_requests_are_not_in_what_customers_and_searches_see(client, bot, ctl):
+    bot.say("bob", "More")
+    client.fork("bob", "fork")
+    bot.say("deleted")
+    bot.saver.delete_thread("deleted")
+    removed_at = client.lineage("deleted").removed_at
+    bot.say("erased")
+    erase_requests(client, "erased")
+    outputs = [
+        ctl("replay", "--verbose", "deleted", f"--until={removed_at - 1}"),
+        *(ctl("replay", "--verbose", name) for name in ("bob", "fork", "deleted", "erased")),
+        ctl("threads", "--export"),
+        str(conversations.chat_history(client, "bob")),
+    ]
+    for output in outputs:
+        assert "Hello" in output
+        for hidden in ("walrus", REQUESTS, "statehouse_requests", "request 4711"):
+            assert hidden not in output
+    assert "bob" in ctl("threads", "--search", "More")
+    assert "bob" not in ctl("threads", "--search", "walrus")
