@@ -22,6 +22,7 @@ from statehouse._values.names import (
     is_shortened,
     name_or_segment,
 )
+from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.limits import NAME_BYTES_MAX
 from statehouse.models import Ownership
@@ -43,7 +44,7 @@ NEWEST: Final = "langgraph/newest/"
 STOPPED: Final = "langgraph/stopped"
 """Written with each error or interrupt that stops a run, for other commits to depend on."""
 TRANSCRIPTS: Final = "langgraph/transcript/"
-REQUESTS: Final = "langgraph/request/"
+REQUESTS: Final = REQUESTS_PREFIX
 LATEST_LABELS: Final = "langgraph/latest/"
 IMPORT_STAMP: Final = "langgraph/import"
 """In an imported thread: a fingerprint of the rows that its source had at the time."""

@@ -44,6 +44,8 @@ class PendingCalls:
         self._parts: dict[Part, Part] = {}
         """One copy of each part, because most of a request repeats the one before."""
         self._size_chars = 0
+        self.is_thread_marked = False
+        """Whether a commit of the run has said in the thread's attributes that it has records."""
 
     def __bool__(self) -> bool:
         return bool(self._calls)

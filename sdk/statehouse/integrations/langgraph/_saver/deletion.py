@@ -18,12 +18,12 @@ from statehouse.conversations.model import THREAD_DELETED
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import remove_if_empty
-from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
     CHECKPOINTS,
     LATEST_LABELS,
     NEWEST,
+    REQUESTS,
     THREAD_KEYS,
     WRITES,
     GraphKeys,
@@ -211,7 +211,7 @@ async def _delete(
     if not checkpoints:
         return
     # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
-    to_delete = await client.list_keys(thread, prefix=REQUESTS_PREFIX)
+    to_delete = await client.list_keys(thread, prefix=REQUESTS)
     for newest in await client.scan_prefix(thread, NEWEST):
         ns = newest.key.removeprefix(NEWEST)
         if f"{CHECKPOINTS}{ns}/{newest.value}" in checkpoints:

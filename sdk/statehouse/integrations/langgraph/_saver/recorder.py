@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._bridge import run_blocking
 from statehouse._values.cache import Cache
+from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS
 from statehouse.errors import (
     InvalidRequestError,
     PermissionDeniedError,
@@ -50,6 +51,8 @@ NEW_CHARS_MAX: Final = 16 << 20
 """What the calls of one record may add to its chain."""
 DELETES_MAX: Final = 100
 """The most keys of old chains that one commit deletes."""
+_OLDEST_SORT_KEY: Final = 1
+"""A sort key never decreases, so this leaves the thread's last activity as it is."""
 _TRACEBACK_CHARS_MAX: Final = 16_000
 _REJECTIONS: Final = (InvalidRequestError, PermissionDeniedError, StorageFullError)
 """The errors that a record can cause. After each of them, nothing was committed."""
@@ -342,6 +345,11 @@ class CommitRecords:
             tx.write(thread, key, value)
         for key in self._deleted:
             tx.delete(thread, key)
+        # This tells `forget` to look for records. Each run sets it again, so that retention keeps
+        # it as long as the run's reads, even if the application replaces the attributes.
+        if values and not self._pending.is_thread_marked:
+            marker = {RECORDED_REQUESTS: RECORDED}
+            tx.update_attributes(thread, set=marker, sort_key=_OLDEST_SORT_KEY)
 
     def _new_record(self, records: _ThreadRecords, step_id: str) -> _Record | None:
         if records.chain.is_full and not any(self._records.values()):
@@ -365,6 +373,8 @@ class CommitRecords:
         thread, records = self._graph.thread, self._thread_records
         if records is None or self._tx is None or not (self._records or self._deleted):
             return
+        if any(self._records.values()):
+            self._pending.is_thread_marked = True
         with records.lock:
             records.obsolete.difference_update(self._deleted)
             for record in filter(None, self._records.values()):
