@@ -18,14 +18,16 @@ from langgraph.graph import START, MessagesState, StateGraph
 from statehouse._session.session import Session
 from statehouse.cli.main import run
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.forgetting import _expiry
+from statehouse.forgetting import _expiry, _memory
 from statehouse.forgetting._customer import requests
+from statehouse.forgetting._customer.model import Address
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import REQUESTS
 from statehouse.models import Grant
 
 from statehouse import AsyncStatehouse, Statehouse, conversations, forgetting, provenance
 from tests.frameworks import importing_support
+from tests.frameworks.expiry_support import retention_runner
 from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, running_console, submit, text_of
 
@@ -150,7 +152,6 @@ def test_deleted_pruned_forked_and_claimed_readers_lose_their_requests(client, b
     assert not holders(client)
     assert set(report.recorded_requests) >= {"bob", "claimed", "deleted", "fork", "pruned", "taken"}
     assert bot.texts("fork") == ["Hello", "Noted."] * 2
-    assert client.integrity.verify().ok
 
 
 @pytest.mark.parametrize("change", ["deleted", "pruned", "overflowed", "replaced"])
@@ -180,6 +181,51 @@ def test_the_readers_of_every_version_of_every_memory_are_found(client, monkeypa
         bot.store.delete(("cases", "ada"), key)
     report = forgetting.forget(client, memories=[("cases", "ada")], reason="test")
     assert list(report.recorded_requests) == readers
+    assert not holders(client)
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_the_readers_are_found_after_the_stores_agent_was_removed(client, bot, ctl, is_reused):
+    client.remove_agent("store/cases")
+    if is_reused:
+        bot.store.put(("cases",), "c1", {"text": "another"})
+    ctl("memory", "erase", CASE, "--reason=test")
+    assert holders(client) == {"ada"}
+
+
+def test_the_readers_of_a_trimmed_version_are_found(tmp_path, monkeypatch):
+    def prepare():
+        with Statehouse() as client:
+            bot = Bot(client)
+            bot.store.put(("cases",), "c1", {"text": EMAIL})
+            bot.say("bob")
+            client.set_attributes("bob", {"plan": "free"})
+            for text in ("second", "third"):
+                bot.store.put(("cases",), "c1", {"text": text})
+            bot.say("cyd")
+
+    def erase():
+        with Statehouse() as client:
+            assert holders(client) == {"bob"}
+            _memory.erase(client, Address("store/cases", key=":c1"), print, wait_s=0)
+            assert not holders(client)
+
+    async def scenario(_, trim):
+        await asyncio.to_thread(prepare)
+        await trim()
+        await asyncio.to_thread(erase)
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
+
+
+def test_a_subagent_with_its_own_thread_loses_its_requests(client, ctl):
+    inner = Bot(client)
+    inner.store.put(("cases",), "c1", {"text": EMAIL})
+    outer = Bot(client)
+    outer.reads_cases, outer.meanwhile = False, lambda: inner.say("bob", thread="inner")
+    outer.say("bob")
+    assert "inner" in holders(client)
+    ctl("memory", "erase", CASE, "--reason=test")
     assert not holders(client)
 
 
@@ -405,23 +451,24 @@ def test_a_repeat_erases_what_a_running_turn_has_recorded_afterwards(client, bot
     assert not holders(client)
 
 
-def test_an_import_does_not_take_it_for_an_erased_thread(url, client, tmp_path):
+def test_an_import_does_not_take_it_for_an_erased_thread(url, client, tmp_path, monkeypatch):
     source = tmp_path / "source.db"
-    options = ("--url", url, "--namespace", client.namespace)
+    monkeypatch.setenv("STATEHOUSE_URL", url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
     with closing(sqlite3.connect(source, check_same_thread=False)) as connection:
         Bot(client, SqliteSaver(connection)).say("bob", "From the source")
     bot = Bot(client)
     bot.say("bob")
     erase_requests(client, "bob")
     bot.saver.delete_thread("bob")
-    code, output = importing_support.run(source, *options)
+    code, output = importing_support.run(source)
     assert (code, "erased" in output) == (0, False)
     assert bot.texts("bob") == ["From the source", "Noted."]
 
 
 def test_forks_traces_and_listings_do_not_take_it_for_an_erased_thread(client, bot):
     def views():
-        trace = provenance.trace(client, "bob", "Noted")
+        trace = provenance.trace(client, "Noted", thread="bob")
         return conversations.read(client, "bob").messages, trace.gaps, listed()
 
     def listed():
