@@ -185,6 +185,7 @@ def test_the_readers_of_every_version_of_every_memory_are_found(client, monkeypa
 
 
 @pytest.mark.parametrize("is_reused", [False, True])
+@pytest.mark.slow
 def test_the_readers_are_found_after_the_stores_agent_was_removed(client, bot, ctl, is_reused):
     client.remove_agent("store/cases")
     if is_reused:
@@ -193,6 +194,7 @@ def test_the_readers_are_found_after_the_stores_agent_was_removed(client, bot, c
     assert holders(client) == {"ada"}
 
 
+@pytest.mark.slow
 def test_the_readers_of_a_trimmed_version_are_found(tmp_path, monkeypatch):
     def prepare():
         with Statehouse() as client:
@@ -218,6 +220,7 @@ def test_the_readers_of_a_trimmed_version_are_found(tmp_path, monkeypatch):
     retention_runner(tmp_path, monkeypatch)(scenario)
 
 
+@pytest.mark.slow
 def test_a_subagent_with_its_own_thread_loses_its_requests(client, ctl):
     inner = Bot(client)
     inner.store.put(("cases",), "c1", {"text": EMAIL})
@@ -229,6 +232,7 @@ def test_a_subagent_with_its_own_thread_loses_its_requests(client, ctl):
     assert not holders(client)
 
 
+@pytest.mark.slow
 def test_a_repeat_spares_the_readers_of_a_later_value(client, bot):
     forgetting.forget(client, **ADA, erase=[CASE])
     bot.say("cyd", "Write to cyd@example.com")
@@ -246,6 +250,7 @@ def test_a_repeat_spares_the_readers_of_a_later_value(client, bot):
         ("forget", "user_id=cyd", "--check=cyd", "--erase=cases/cyd", *CONFIRMED),
     ],
 )
+@pytest.mark.slow
 def test_a_repeat_finishes_an_interrupted_erasure(client, ctl, monkeypatch, command):
     bot = Bot(client)
     if "user_id=cyd" in command:
@@ -280,6 +285,7 @@ def test_memory_erase_counts_the_requests_and_erases_the_memory_first(client, bo
     assert bot.texts("bob") == ["Hello", "Noted."]
 
 
+@pytest.mark.slow
 def test_the_console_previews_and_erases_the_requests(url, client, bot):
     erase = f"/change?ns={client.namespace}&do=erase&id=store/cases&key=:c1"
     forget = f"/forget?ns={client.namespace}&memories={CASE}"
@@ -300,6 +306,7 @@ def test_the_console_previews_and_erases_the_requests(url, client, bot):
         assert not holders(client, "zebra")
 
 
+@pytest.mark.slow
 def test_without_permission_the_memory_is_erased_and_the_rest_is_named(secure_cluster, capsys):
     namespace = uuid4().hex
     store_only = Grant(["read", "erase"], namespace, "store/")
@@ -371,6 +378,7 @@ def test_a_check_proposes_the_requests_of_a_thread_and_not_its_conversation(clie
     assert bot.texts("cyd") == ["Hello", "Noted."]
 
 
+@pytest.mark.slow
 def test_the_requests_of_a_kept_thread_are_proposed_once_it_is_decided(client):
     bot = Bot(client)
     bot.retrieved = EMAIL
@@ -457,13 +465,13 @@ def test_an_import_does_not_take_it_for_an_erased_thread(url, client, tmp_path, 
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
     with closing(sqlite3.connect(source, check_same_thread=False)) as connection:
         Bot(client, SqliteSaver(connection)).say("bob", "From the source")
-    bot = Bot(client)
-    bot.say("bob")
+    # After a turn of the application, nothing at all would be imported.
+    client.put("bob", f"{REQUESTS}earlier", b"")
     erase_requests(client, "bob")
-    bot.saver.delete_thread("bob")
+    client.remove_agent("bob")
     code, output = importing_support.run(source)
-    assert (code, "erased" in output) == (0, False)
-    assert bot.texts("bob") == ["From the source", "Noted."]
+    assert (code, "erased" in output) == (0, False), output
+    assert Bot(client).texts("bob") == ["From the source", "Noted."]
 
 
 def test_forks_traces_and_listings_do_not_take_it_for_an_erased_thread(client, bot):
@@ -520,4 +528,5 @@ def test_requests_are_not_in_what_customers_and_searches_see(client, bot, ctl):
         for hidden in ("walrus", REQUESTS, "statehouse_requests", "request 4711"):
             assert hidden not in output
     assert "bob" in ctl("threads", "--search", "More")
-    assert "bob" not in ctl("threads", "--search", "walrus")
+    for hidden in ("walrus", "recorded"):
+        assert "bob" not in ctl("threads", "--search", hidden)
