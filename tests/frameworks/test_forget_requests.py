@@ -155,6 +155,7 @@ def test_deleted_pruned_forked_and_claimed_readers_lose_their_requests(client, b
 
 
 @pytest.mark.parametrize("change", ["deleted", "pruned", "overflowed", "replaced"])
+@pytest.mark.slow
 def test_a_namespace_is_known_to_have_recorded_whatever_became_of_its_thread(client, ctl, change):
     bot = Bot(client)
     bot.store.put(("cases",), "c1", {"text": EMAIL})
@@ -170,6 +171,7 @@ def test_a_namespace_is_known_to_have_recorded_whatever_became_of_its_thread(cli
     assert not holders(client)
 
 
+@pytest.mark.slow
 def test_the_readers_of_every_version_of_every_memory_are_found(client, monkeypatch):
     monkeypatch.setattr(requests, "_ALSO_MAX", 3)
     bot, readers = Bot(client), []
@@ -393,6 +395,7 @@ def test_the_requests_of_a_kept_thread_are_proposed_once_it_is_decided(client):
     assert len(bot.texts("shared")) == 4
 
 
+@pytest.mark.slow
 def test_requests_that_the_operator_keeps_stay_and_are_listed(client, bot):
     report = forgetting.forget(client, **ADA, erase=[CASE], keep=["recorded-requests"])
     assert [item.name for item in report.kept] == [f"bob/{REQUESTS}"]

@@ -45,6 +45,7 @@ async def preview(
 @for_both_clients
 async def erase(
     client: AsyncStatehouse,
+    /,
     memory: Address,
     progress: ProgressCallback,
     *,
