@@ -148,3 +148,14 @@ def test_invalid_search_is_rejected(client):
     ):
         with pytest.raises(InvalidRequestError):
             client.tooling.attribute_history(**arguments)
+
+
+@pytest.mark.slow
+def test_a_limit_ends_the_search_of_past_attributes(client):
+    for first in range(0, 3000, 50):  # More than fit in one message.
+        with client.begin_transaction() as tx:
+            for number in range(first, first + 50):
+                tx.set_attributes(f"{number:04}", {"plan": "free", "note": "x" * 200})
+    found = client.tooling.attribute_history({"plan": "free"}, limit=2)
+    assert [agent.agent_id for agent in found] == ["0000", "0001"]
+    assert client.tooling.attribute_history({"plan": "pro"}, limit=2) == []
