@@ -6,6 +6,7 @@ Run it after changing a .proto file, and commit the result.
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,13 @@ OUTPUT = ROOT / "sdk"
 # Generated code needs a runtime at least as new as its compiler. This one is protobuf 5.29, the
 # oldest that we support. It requires protobuf<6, so it cannot be part of the development lock.
 PROTOC = "grpcio-tools==1.71.2"
+# Some releases of protobuf 6 support this code, but their version check warns on every import of
+# it. The packages' requirement on protobuf already names the supported releases.
+VERSION_CHECK = re.compile(
+    r"^from google\.protobuf import runtime_version .*\n"
+    r"|^_runtime_version\.ValidateProtobufRuntimeVersion\([^)]*\)\n",
+    re.MULTILINE,
+)
 
 
 def generate(output: Path) -> list[Path]:
@@ -36,6 +44,8 @@ def generate(output: Path) -> list[Path]:
     command = [*protoc, f"--python_out={output}", f"--mypy_out=quiet:{output}", *sources]
     if subprocess.run(command, env=environment, check=False).returncode != 0:
         raise SystemExit("protoc failed; see its output above")
+    for module in output.rglob("*_pb2.py"):
+        module.write_text(VERSION_CHECK.sub("", module.read_text("utf-8")), "utf-8")
     return sorted(path.relative_to(output) for path in output.rglob("*") if path.is_file())
 
 

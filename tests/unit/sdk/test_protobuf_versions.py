@@ -57,7 +57,7 @@ asyncio.run(check_async_client())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["5.29", "6.33"])
+@pytest.mark.parametrize("version", ["5.29", "6.31", "6.33"])
 def test_works_with_each_protobuf_release(version, tmp_path):
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path]
     subprocess.run([*install, f"protobuf=={version}.*"], check=True, timeout=120)
@@ -71,6 +71,24 @@ def test_works_with_each_protobuf_release(version, tmp_path):
         check=False,
     )
     assert output.stdout.split() == ["True", "True"], output.stderr
+
+
+def test_importing_is_quiet_and_leaves_the_warning_filters_alone():
+    code = """
+import warnings
+import grpc
+from google.protobuf import runtime_version
+
+# As protobuf 6.31 does.
+runtime_version.ValidateProtobufRuntimeVersion = lambda *call: warnings.warn(call[-1])
+warnings.filterwarnings("error", "statehouse_proto/")
+filters = list(warnings.filters)
+from statehouse import Statehouse
+import statehouse_proto.services
+assert warnings.filters == filters
+"""
+    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert output.returncode == 0, output.stderr
 
 
 def test_works_with_the_installed_protobuf():
