@@ -20,6 +20,7 @@ from statehouse._session.drivers import (
 )
 from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
+from statehouse._transport.local.transport import LocalTransport
 from statehouse._values.codec import Encoded
 from statehouse._wire.requests import RollbackGuard
 from statehouse.config import ClientConfig
@@ -30,6 +31,8 @@ __all__ = [
     "Location",
     "RollbackGuard",
     "inline_view",
+    "is_node_kept",
+    "keep_node_if_dropped",
     "location_of",
     "new_async_client",
     "new_blocking_client",
@@ -99,6 +102,18 @@ def new_async_client(like: Statehouse | AsyncStatehouse) -> AsyncStatehouse:
     return _new_client(AsyncStatehouse, session, like, owns_session=True)
 
 
+def keep_node_if_dropped(client: Statehouse | AsyncStatehouse, keeps_node: bool) -> None:
+    """Set whether a directory's node keeps running if the client is dropped without `close()`."""
+    if (transport := _local_transport(client)) is not None:
+        transport.keep_node_if_dropped(keeps_node)
+
+
+def is_node_kept(client: Statehouse | AsyncStatehouse) -> bool:
+    """Return whether the node of a client's directory is kept running for a dropped client."""
+    transport = _local_transport(client)
+    return transport is not None and transport.is_node_kept
+
+
 async def run_blocking(client: AsyncStatehouse, function: Callable[[], object]) -> None:
     """Call a blocking function: directly for an `inline_view`, and otherwise in a thread."""
     if isinstance(_session(client), InlineSession):
@@ -142,6 +157,11 @@ def without_root_spans(client: Client) -> Client:
 
 def _session(client: Statehouse | AsyncStatehouse) -> Any:
     return client._session  # a view shares its connections
+
+
+def _local_transport(client: Statehouse | AsyncStatehouse) -> LocalTransport | None:
+    transport = _session(client)._transport  # no public option decides when a node stops
+    return transport if isinstance(transport, LocalTransport) else None
 
 
 def _config(client: Statehouse | AsyncStatehouse) -> ClientConfig:

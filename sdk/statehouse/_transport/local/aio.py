@@ -147,8 +147,6 @@ class AsyncLocalTransport(LocalTransport):
         # Keyed by event loop id. The references are weak, so entries are freed with their loop.
         self._shared: WeakValueDictionary[int, _SharedConnection] = WeakValueDictionary()
         self._connect_tasks: WeakValueDictionary[int, asyncio.Task[None]] = WeakValueDictionary()
-        self._newest_connection: Connection | None = None
-        """Keeps the node running between two calls of `asyncio.run`."""
 
     async def start(self, request: bytes, timeout_s: float | None) -> _Call:
         loop_id = id(asyncio.get_running_loop())
@@ -166,14 +164,13 @@ class AsyncLocalTransport(LocalTransport):
     async def close(self) -> None:
         """Close all connections. Calls in flight fail, and later calls are rejected."""
         self._disconnect()
-        self._newest_connection = None
         if (shared := self._shared.get(id(asyncio.get_running_loop()))) is not None:
             shared.close()
-        if self._has_connected or self._connect_tasks:
+        if self._has_connected or self._connect_tasks or self.is_node_kept:
             await in_thread(self._leave)
 
     async def _open(self, loop_id: int) -> None:
-        connection = self._newest_connection = await in_thread(self._connect)
+        connection = await in_thread(self._connect)
         self._shared[loop_id] = _SharedConnection(connection)
 
 

@@ -22,16 +22,19 @@ _unclosed: Final[Counter[tuple[int, Path, float]]] = Counter()
 
 
 def register(directory: Path, timeout_s: float) -> None:
-    """Wait for the node at exit, unless `leave` is called. In a container, it is killed then."""
+    """Wait for the node at exit, unless `unregister` is called. A container kills it then."""
     _unclosed[os.getpid(), directory, timeout_s] += 1
 
 
-def leave(directory: Path, timeout_s: float) -> None:
-    """If no other client is left, wait until the node has finished its work and exited."""
+def unregister(directory: Path, timeout_s: float) -> None:
     key = os.getpid(), directory, timeout_s
     _unclosed[key] -= 1
     if _unclosed[key] <= 0:
         del _unclosed[key]
+
+
+def leave(directory: Path, timeout_s: float) -> None:
+    """If no other client is left, wait until the node has finished its work and exited."""
     _wait(frames.LEAVE, directory, timeout_s)
 
 

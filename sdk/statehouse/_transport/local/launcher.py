@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 from contextlib import suppress
@@ -35,6 +36,27 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
         raise cannot_open(directory, reason) from None
     command = [python or _interpreter(directory), "-P", "-m", _NODE_MODULE, str(directory)]
     command += [version.__version__, str(timeout_s)]
+    deadline_s = time.monotonic() + timeout_s
+    reason = _run(directory, command, None, deadline_s)
+    # Only as a second attempt, because a file of the program could hide a module of the node.
+    if "No module named" in reason and not python:
+        reason = _run(directory, command, _environment_with_sys_path(), deadline_s)
+    if reason:
+        raise cannot_open(directory, reason)
+
+
+def _environment_with_sys_path() -> dict[str, str]:
+    """Let the node import what this program can, such as packages in a `vendor` directory."""
+    paths = [os.path.abspath(path) for path in sys.path if isinstance(path, str)]
+    # The program may have imported a standard module before it put a namesake on its path.
+    python_path = os.pathsep.join([sysconfig.get_path("stdlib"), *paths])
+    return {**os.environ, "PYTHONPATH": python_path}  # noqa: TID251
+
+
+def _run(
+    directory: Path, command: list[str], environment: dict[str, str] | None, deadline_s: float
+) -> str:
+    """Start a node. Return why it failed, or "" once it is ready."""
     output, node_output = socket.socketpair()
     with output:
         with node_output:
@@ -42,6 +64,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
                 # In its own session, the node is unaffected by Ctrl-C and Ctrl-Z in the terminal.
                 process = subprocess.Popen(
                     command,
+                    env=environment,
                     stdin=subprocess.DEVNULL,
                     stdout=node_output.fileno(),
                     stderr=node_output.fileno(),
@@ -50,14 +73,12 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
             except OSError as error:
                 raise cannot_open(directory, f"cannot run {command[0]}: {error}") from None
         try:
-            reason = _read_failure(output, time.monotonic() + timeout_s)
+            return _read_failure(output, deadline_s)
         finally:
             # The node has forked and detached, so this process has no child to supervise.
             process.kill()
             process.wait()
             _reap_when_done(process.pid)
-    if reason:
-        raise cannot_open(directory, reason)
 
 
 def _reap_when_done(group: int) -> None:
