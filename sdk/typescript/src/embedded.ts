@@ -25,7 +25,14 @@ const INSTALL_ADVICE =
   "Embedded mode runs Statehouse's Python package. In a clone of Statehouse, run " +
   '`pip install ".[serve]"`; then put statehousectl on PATH, or set STATEHOUSE_PYTHON to that Python';
 
-const byDirectory = new Map<string, EmbeddedGateway>();
+/** On `globalThis`, because a hot reload evaluates this module again, and closes nothing. */
+const GATEWAYS = Symbol.for("statehouse.gateways");
+
+function gatewaysByDirectory(): Map<string, EmbeddedGateway> {
+  const shared = globalThis as { [GATEWAYS]?: Map<string, EmbeddedGateway> };
+  shared[GATEWAYS] ??= new Map();
+  return shared[GATEWAYS];
+}
 
 /** Return whether a target is a path. As in the Python client, a bare name is not. */
 export function isDirectory(target: string): boolean {
@@ -39,14 +46,21 @@ export function embeddedGateway(target: string): Gateways {
   }
   const home = () => process.getBuiltinModule("node:os").homedir();
   const directory = process.getBuiltinModule("node:path").resolve(target.replace(/^~/, home));
-  const gateway = byDirectory.get(directory) ?? new EmbeddedGateway(directory);
-  byDirectory.set(directory, gateway);
+  const gateway = gatewaysByDirectory().get(directory) ?? new EmbeddedGateway(directory);
+  gatewaysByDirectory().set(directory, gateway);
   gateway.users++;
-  return gateway;
+  return {
+    count: 1,
+    // The gateway may be from before a reload, when `StatehouseError` was another class.
+    endpoint: () =>
+      gateway.endpoint().catch((error: Error) => {
+        throw new StatehouseError("EmbeddedStart", `${error.message}\n${INSTALL_ADVICE}`);
+      }),
+    release: () => gateway.release(),
+  };
 }
 
-class EmbeddedGateway implements Gateways {
-  readonly count = 1;
+class EmbeddedGateway {
   users = 0;
   readonly #directory: string;
   #child: Child | undefined;
@@ -62,7 +76,7 @@ class EmbeddedGateway implements Gateways {
 
   async release(): Promise<void> {
     if (--this.users > 0) return;
-    byDirectory.delete(this.#directory);
+    gatewaysByDirectory().delete(this.#directory);
     await this.#child?.stop();
   }
 }
@@ -109,8 +123,7 @@ class Child {
       });
       child.on("close", async () => {
         const problem = log.trim().slice(-2000) || (await this.#ended);
-        const message = `cannot start ${child.spawnfile} for ${directory}: ${problem}`;
-        reject(new StatehouseError("EmbeddedStart", `${message}\n${INSTALL_ADVICE}`));
+        reject(new Error(`cannot start ${child.spawnfile} for ${directory}: ${problem}`));
       });
     });
   }

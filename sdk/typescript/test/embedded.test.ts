@@ -39,6 +39,34 @@ test("clients share a gateway, which restarts if it dies and stops with the last
   await untilNoProcessUses(directory);
 });
 
+/** Evaluate the package's modules again, as a development server does after an edit. */
+function reload() {
+  vi.resetModules();
+  return import("../src/index.js");
+}
+
+test("a hot reload starts no second gateway", async () => {
+  const directory = join(scratch(), "data");
+  const clients = [new Statehouse(directory), new (await reload()).Statehouse(directory)];
+  for (const client of clients) await client.put("a", "k", 1);
+  const gateways = await processesWith(directory, "--exit-with-parent");
+  for (const client of clients) await client.close();
+  expect(gateways).toHaveLength(1);
+  await untilNoProcessUses(directory);
+});
+
+test("after a hot reload, a failed start is still reported at once", async () => {
+  onTestFinished(() => void vi.unstubAllEnvs());
+  vi.stubEnv("STATEHOUSE_PYTHON", join(scratch(), "python"));
+  const directory = scratch();
+  await using _before = new Statehouse(directory);
+  const reloaded = await reload();
+  await using after = new reloaded.Statehouse(directory);
+  const error = await after.put("a", "k", 1).catch((error: unknown) => error);
+  expect(error).toBeInstanceOf(reloaded.StatehouseError);
+  expect(error).toMatchObject({ reason: "EmbeddedStart" });
+});
+
 test.each([
   ["ends without close", "", [0, null]],
   ["is killed", 'process.kill(process.pid, "SIGKILL");', [null, "SIGKILL"]],

@@ -7,7 +7,6 @@ import {
   type OperationResults,
   type PutOperation,
   type SearchItem,
-  validateNamespace,
 } from "@langchain/langgraph-checkpoint";
 import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
@@ -17,6 +16,7 @@ import type { ClientOptions, Schemas, Target } from "../transport.js";
 import { WriteKey } from "../write-key.js";
 import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
 import { StoreIndex, type StoreIndexConfig } from "./store-index.js";
+import { checkVersions, validateNamespace } from "./versions.js";
 
 type Request = Schemas["StoreBatchRequest"];
 type WireOperation = Request["operations"][number];
@@ -55,6 +55,7 @@ export class StatehouseStore extends BaseStore {
   /** @param target A client, a gateway's URL, several of them, or a data directory. */
   constructor(target: Statehouse | Target, options: StoreOptions = {}) {
     super();
+    checkVersions();
     hookCommonJsQueue();
     const { index, ttl = {}, eraseOnDelete = false, ...clientOptions } = options;
     this.#index = index && new StoreIndex(index);

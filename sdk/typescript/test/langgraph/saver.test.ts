@@ -511,3 +511,16 @@ test("a graph keeps the state that it does not declare", async () => {
     .toArray();
   expect(new Set(records.map(({ version }) => version))).toEqual(new Set([1]));
 });
+
+test("set-up code that was written for PostgresSaver works", async () => {
+  const { url, token } = gateway;
+  await using saver = StatehouseSaver.fromConnString(url, { token, namespace: "set-up" });
+  await saver.setup();
+  const graph = new StateGraph(MessagesAnnotation)
+    .addNode("answer", () => ({}))
+    .addEdge(START, "answer")
+    .compile({ checkpointer: saver });
+  await graph.invoke({ messages: ["Hello"] }, THREAD);
+  expect((await graph.getState(THREAD)).values.messages).toHaveLength(1);
+  expect(saver.client.namespace).toBe("set-up");
+});
