@@ -4,15 +4,24 @@ A plain requirement would make pip look up `statehouse-client` on a package inde
 project does not own the name. Set STATEHOUSE_RELEASE=1 to build files for other machines: they
 require the client by version, and must be installed in one command with the client's wheel.
 
+If pip installs from a git URL, it deletes its checkout afterwards, but caches the server's wheel.
+That wheel therefore requires the client by the same URL and commit, instead of by its path.
+
 The hook also offers the dependency group `dev` as an extra, for `pip install -e ".[dev]"`.
 """
 
 import os
+import re
+import subprocess
 import tomllib
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from hatchling.metadata.plugin.interface import MetadataHookInterface
+
+# pip tells a build nothing about its source. Its checkouts are in directories like these.
+PIP_TEMPORARY_DIRECTORY = re.compile(r"pip-(install|req-build|wheel|download)-\w{8}")
 
 
 class ClientDependency(MetadataHookInterface):
@@ -22,7 +31,7 @@ class ClientDependency(MetadataHookInterface):
         sdk = Path(self.root, "sdk")
         client = tomllib.loads((sdk / "pyproject.toml").read_text("utf-8"))["project"]
         is_release = os.environ.get("STATEHOUSE_RELEASE")
-        source = f"=={metadata['version']}" if is_release else f" @ {sdk.as_uri()}"
+        source = f"=={metadata['version']}" if is_release else f" @ {_client_url(sdk)}"
         metadata["dependencies"] = [
             f"{client['name']}[certs,console,serve]{source}",
             *self.config["dependencies"],
@@ -30,6 +39,24 @@ class ClientDependency(MetadataHookInterface):
         server = tomllib.loads(Path(self.root, "pyproject.toml").read_text("utf-8"))
         dev = _requirements(server["dependency-groups"], "dev")
         metadata["optional-dependencies"] = client["optional-dependencies"] | {"dev": dev}
+
+
+def _client_url(sdk: Path) -> str:
+    root = sdk.parent
+    is_temporary = any(PIP_TEMPORARY_DIRECTORY.fullmatch(path.name) for path in (root, root.parent))
+    if not (is_temporary and (root / ".git").exists()):
+        return sdk.as_uri()
+    origin = _git(root, "config", "--get", "remote.origin.url")
+    parts = urlsplit(origin)
+    # A token must not be written into the package's metadata. An SSH user is no secret.
+    has_secret = parts.password or (parts.username and parts.scheme != "ssh")
+    if has_secret or not parts.scheme:
+        return sdk.as_uri()
+    return f"git+{origin}@{_git(root, 'rev-parse', 'HEAD')}#subdirectory={sdk.name}"
+
+
+def _git(root: Path, *arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=root, text=True).strip()
 
 
 def _requirements(groups: dict[str, list[Any]], name: str) -> list[str]:

@@ -56,9 +56,10 @@ def test_a_bot_a_trace_and_forget_work_on_the_oldest_versions(tmp_path):
 def test_an_older_langgraph_is_told_what_to_upgrade(tmp_path):
     program = "import sys, statehouse.integrations.langgraph as s; s.StatehouseSaver(sys.argv[1])"
     versions = {"langgraph": "1.1.6", "langgraph-checkpoint": "4.0.1"}
-    error = run_with(versions, "-c", program, tmp_path / "data").stderr.splitlines()[-1]
+    error = run_with(versions, "-c", program, tmp_path / "data").stderr.rpartition("Error: ")[2]
     assert "1.1.6 is installed" in error
-    assert 'pip install "langgraph>=1.2"' in error
+    assert 'pip install --upgrade "langgraph>=1.2,<1.4"' in error
+    assert '"langgraph-checkpoint-sqlite>=' in error
     assert list(tmp_path.iterdir()) == []
 
 

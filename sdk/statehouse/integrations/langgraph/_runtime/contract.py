@@ -16,10 +16,10 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._bridge import run_blocking
-from statehouse._shared.extras import upgrade_advice
+from statehouse._shared.extras import FRAMEWORK_VERSIONS, upgrade_advice
 from statehouse.integrations.langgraph._runtime import context, runs
 
-SUPPORTED_VERSIONS: Final = "langgraph>=1.2,<1.4"
+SUPPORTED_VERSIONS: Final = "langgraph" + FRAMEWORK_VERSIONS["langgraph"]["langgraph"]
 """The requirement of the `langgraph` extra."""
 
 _NAME: Final = "statehouse-runtime-check"
@@ -150,7 +150,7 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
 
 def _unsupported(reason: str) -> StatehouseError:
     if advice := upgrade_advice("langgraph"):
-        return StatehouseError(f"{advice}. Nothing was written")
+        return StatehouseError(f"Nothing was written: {advice}")
     return StatehouseError(
         f"Statehouse does not work with langgraph {version('langgraph')}: {reason}. Traces would"
         " miss reads, and a run could write erased data back. Nothing was written. Install"
