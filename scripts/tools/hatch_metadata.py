@@ -52,6 +52,8 @@ def _client_url(sdk: Path) -> str:
     has_secret = parts.password or (parts.username and parts.scheme != "ssh")
     if has_secret or not parts.scheme:
         return sdk.as_uri()
+    # Before 24.1, pip rejects a requirement whose git URL has no host.
+    origin = origin.replace("file:///", "file://localhost/", 1)
     return f"git+{origin}@{_git(root, 'rev-parse', 'HEAD')}#subdirectory={sdk.name}"
 
 

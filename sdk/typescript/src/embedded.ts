@@ -18,6 +18,8 @@ export interface Gateways {
   readonly count: number;
   /** Return the gateway at an index, which wraps around. */
   endpoint(index: number): Promise<Endpoint>;
+  /** Called whenever a gateway has responded. */
+  onResponse?(): void;
   release(): Promise<void>;
 }
 
@@ -46,24 +48,34 @@ export function embeddedGateway(target: string): Gateways {
   }
   const home = () => process.getBuiltinModule("node:os").homedir();
   const directory = process.getBuiltinModule("node:path").resolve(target.replace(/^~/, home));
+  gatewaysByDirectory().get(directory)?.retireIfReplaced();
   const gateway = gatewaysByDirectory().get(directory) ?? new EmbeddedGateway(directory);
   gatewaysByDirectory().set(directory, gateway);
   gateway.users++;
   return {
     count: 1,
-    // The gateway may be from before a reload, when `StatehouseError` was another class.
-    endpoint: () =>
-      gateway.endpoint().catch((error: Error) => {
+    // Errors are created here: a gateway from before a reload has another `StatehouseError` class.
+    async endpoint() {
+      if (gateway.isRetired) {
+        const problem = "it was moved or deleted while this client was open; create a new client";
+        throw new StatehouseError("DataDirectory", `cannot open ${directory}: ${problem}`);
+      }
+      return gateway.endpoint().catch((error: Error) => {
         throw new StatehouseError("EmbeddedStart", `${error.message}\n${INSTALL_ADVICE}`);
-      }),
+      });
+    },
+    onResponse: () => gateway.noteDirectory(),
     release: () => gateway.release(),
   };
 }
 
 class EmbeddedGateway {
   users = 0;
+  isRetired = false;
   readonly #directory: string;
   #child: Child | undefined;
+  /** The inode of the directory that it serves, which only the first call creates. */
+  #inode: bigint | undefined;
 
   constructor(directory: string) {
     this.#directory = directory;
@@ -74,9 +86,24 @@ class EmbeddedGateway {
     return this.#child.endpoint;
   }
 
+  noteDirectory(): void {
+    this.#inode ??= inodeOf(this.#directory);
+  }
+
+  /**
+   * Make way for a new gateway if the directory was deleted or replaced, which a gateway refuses to
+   * follow. Waiting for the last `close()` would not do: clients from before a reload never close.
+   */
+  retireIfReplaced(): void {
+    if (this.#inode === undefined || this.#inode === inodeOf(this.#directory)) return;
+    this.isRetired = true;
+    gatewaysByDirectory().delete(this.#directory);
+    void this.#child?.stop();
+  }
+
   async release(): Promise<void> {
     if (--this.users > 0) return;
-    gatewaysByDirectory().delete(this.#directory);
+    if (!this.isRetired) gatewaysByDirectory().delete(this.#directory);
     await this.#child?.stop();
   }
 }
@@ -132,6 +159,14 @@ class Child {
     this.#process.ref();
     this.#process.stdin.end();
     await this.#ended;
+  }
+}
+
+function inodeOf(directory: string): bigint | undefined {
+  try {
+    return process.getBuiltinModule("node:fs").statSync(directory, { bigint: true }).ino;
+  } catch {
+    return undefined;
   }
 }
 

@@ -55,6 +55,18 @@ test("a hot reload starts no second gateway", async () => {
   await untilNoProcessUses(directory);
 });
 
+test("after its directory is deleted, a new client works and the old gateway ends", async () => {
+  const directory = join(scratch(), "data");
+  await using before = new Statehouse(directory);
+  await before.put("a", "k", 1);
+  rmSync(directory, { recursive: true });
+  await using after = new (await reload()).Statehouse(directory);
+  expect((await after.put("a", "k", 2)).version).toBe(1);
+  await expect(before.get("a", "k")).rejects.toMatchObject({ reason: "DataDirectory" });
+  const gateways = () => processesWith(directory, "--exit-with-parent");
+  await expect.poll(gateways, { timeout: 100_000, interval: 250 }).toHaveLength(1);
+});
+
 test("after a hot reload, a failed start is still reported at once", async () => {
   onTestFinished(() => void vi.unstubAllEnvs());
   vi.stubEnv("STATEHOUSE_PYTHON", join(scratch(), "python"));
