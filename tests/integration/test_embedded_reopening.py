@@ -90,6 +90,15 @@ def test_a_plain_close_after_asyncio_calls_keeps_no_node(directory):
     eventually(lambda: not is_open(directory))
 
 
+def test_an_integration_that_is_collected_after_the_last_close_keeps_no_node(directory):
+    garbage = [Chat("chat", directory)]
+    garbage[0].append(MESSAGE)
+    open_and_close(directory)
+    garbage.clear()
+    gc.collect()
+    eventually(lambda: not is_open(directory))
+
+
 @pytest.mark.slow
 def test_a_kept_directory_can_be_deleted_and_recreated(directory, caplog):
     for _ in range(5):

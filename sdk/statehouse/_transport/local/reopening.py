@@ -73,13 +73,18 @@ class KeptConnection:
         """Start with nothing: the connection and the timer's thread belong to the parent."""
         self._lock = threading.RLock()
         self._kept: _Kept | None = None
+        self._closed_at_s: dict[Path, float] = {}
         self._has_timer = False
         self._timer_wakeups: SimpleQueue[None] = SimpleQueue()
 
-    def keep(self, directory: Path, connection: _Connection) -> None:
-        """Keep a connection open for ten minutes, in place of the previous one."""
-        kept = _Kept(directory, connection, time.monotonic() + _KEEP_S)
+    def keep(self, directory: Path, connection: _Connection, used_at_s: float) -> None:
+        """Keep a connection until ten minutes after its last use, in place of the previous one."""
+        kept = _Kept(directory, connection, used_at_s + _KEEP_S)
         with self._lock:
+            # An integration in a reference cycle may be collected long after the last `close()`.
+            if directory in self._closed_at_s and self._closed_at_s[directory] > used_at_s:
+                connection.shut_down()
+                return
             previous, self._kept = self._kept, kept
             needs_timer, self._has_timer = not self._has_timer, True
         if previous is not None:
@@ -90,14 +95,18 @@ class KeptConnection:
                 _thread.start_new_thread(self._run_timer, ())
             except RuntimeError:  # The interpreter is exiting, or has too many threads.
                 self._has_timer = False
-                self.release(directory)
+                self._release(directory)
 
     def is_for(self, directory: Path) -> bool:
         kept = self._kept
         return kept is not None and kept.directory == directory
 
-    def release(self, directory: Path) -> bool:
-        """End the connection if it is to this directory's node. Return whether it was."""
+    def on_close(self, directory: Path) -> bool:
+        """Stop keeping the node of a client that is closing. Return whether it was kept."""
+        self._closed_at_s[directory] = time.monotonic()
+        return self._release(directory)
+
+    def _release(self, directory: Path) -> bool:
         with self._lock:
             kept = self._kept
             if kept is None or kept.directory != directory:
@@ -117,7 +126,7 @@ class KeptConnection:
         with self._lock:
             now_s = time.monotonic()
             if self._kept is not None and self._kept.until_s <= now_s:
-                self.release(self._kept.directory)
+                self._release(self._kept.directory)
             if self._kept is None:
                 self._has_timer = False
                 return None
