@@ -138,8 +138,13 @@ async def _read_shared_memory(url: str, count: int) -> None:
         await store.aput(("cases",), "c1", {"text": "Write to ada@example.com"})
         builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
         graph = builder.compile(StatehouseSaver(client, record_requests=True), store=store)
-        for number in range(count):
-            await graph.ainvoke({"messages": ["Hi"]}, {"configurable": {"thread_id": f"t{number}"}})
+
+        async def turn(number: int) -> None:
+            config = {"configurable": {"thread_id": f"t{number}"}}
+            await graph.ainvoke({"messages": ["Hi"]}, config, durability="exit")
+
+        for first in range(0, count, CONCURRENT_RUNS):
+            await asyncio.gather(*map(turn, range(first, min(first + CONCURRENT_RUNS, count))))
 
 
 def _measure_recorded_requests(run: Run) -> Iterator[Row]:
