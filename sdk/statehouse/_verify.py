@@ -132,6 +132,8 @@ class Link(NamedTuple):
     last: int
     hash: bytes
     is_trimmed: bool
+    body: bytes = b""
+    """The bytes that the commit's hash covers; empty for a trimmed range."""
 
 
 class Chain:

@@ -5,8 +5,8 @@ from functools import cached_property
 from itertools import islice, takewhile
 
 from statehouse_server.core.apply.engine import Engine, batches
-from statehouse_server.core.codec import Head, decode_latest
-from statehouse_server.core.keys import Table
+from statehouse_server.core.codec import Head, State, decode_latest, encode_state
+from statehouse_server.core.keys import META_STATE, Table
 from statehouse_server.storage.history_index import HistoryIndexes
 from statehouse_server.storage.views import StateView
 
@@ -16,6 +16,8 @@ class MemoryRows:
 
     def __init__(self):
         self.tables = {table: {} for table in Table}
+        self.state_row = None
+        """The only row of `META`. It is not in `tables`, which tests compare across log entries."""
 
     def write(self, puts, deletes):
         for table, key, value in puts:
@@ -24,6 +26,8 @@ class MemoryRows:
             self.tables[table].pop(key, None)
 
     def get(self, table, key):
+        if table is Table.META and key == META_STATE:
+            return self.state_row
         return self.tables[table].get(key)
 
     def get_many(self, table, keys, backward=False):
@@ -80,6 +84,7 @@ class MemoryStore:
             puts, deletes, self.head, *_ = engine.effects()
             assert not {put[:2] for put in puts} & set(deletes)
             self.rows.write(puts, deletes)
+            self.rows.state_row = encode_state(State(self.index, 1, self.head))
         return results
 
     @cached_property

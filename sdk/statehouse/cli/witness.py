@@ -11,7 +11,7 @@ leaves a shorter witness, perhaps with part of a hash at its end, which the next
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import repeat
@@ -21,7 +21,7 @@ from typing import IO, Final
 import click
 from statehouse_platform.files import lock, sync, sync_directory
 
-from statehouse._verify import Link
+from statehouse._verify import Body, BodyError, Link, body_of
 from statehouse.cli import output
 from statehouse.errors import HistoryRewrittenError
 
@@ -60,6 +60,7 @@ class Witness:
                 f"{path} is not a witness that this release can read; nothing was changed"
             )
         self.is_new = not header
+        """Whether it was empty when it was opened."""
         self.cluster_id = header.removeprefix(_MAGIC).decode("ascii", "replace").strip()
         self.commit_ts = max(size_bytes - _HEADER_BYTES, 0) // _HASH_BYTES
         """The last commit that it had when it was opened."""
@@ -97,7 +98,7 @@ class Witness:
         # A restore can bring back commits that the witness only knows as trimmed. They are genuine
         # if the chain leads from them to a hash that it has, without a trimmed range on the way.
         first_unconfirmed = 0
-        for first, last, event_hash, is_trimmed in links:
+        for first, last, event_hash, is_trimmed, _ in links:
             if first_unconfirmed and (is_trimmed or first > self.commit_ts):
                 break
             is_seen = self.check(last, event_hash)
@@ -129,19 +130,57 @@ class Witness:
         """Return a nameless file for new hashes, beside the witness because /tmp may be memory."""
         return tempfile.TemporaryFile(dir=self.path.parent)
 
+    def create(self, cluster_id: str) -> None:
+        """Write the header durably, unless the file has one."""
+        if self._file.seek(0, os.SEEK_END) == 0:
+            self._file.write((_MAGIC + cluster_id.encode()).ljust(_HEADER_BYTES)[:_HEADER_BYTES])
+            self._sync()
+
     def append(self, new_hashes: IO[bytes], cluster_id: str) -> None:
         """Add the hashes that `compare` has written, durably."""
+        self.create(cluster_id)
         end = _offset_of(self.commit_ts + 1)
-        if self.is_new:
-            self._file.write((_MAGIC + cluster_id.encode()).ljust(_HEADER_BYTES)[:_HEADER_BYTES])
-        elif self._file.seek(0, os.SEEK_END) > end:
+        if self._file.seek(0, os.SEEK_END) > end:
             output.note(f"{self.path} ends with part of a hash, as after a kill; replacing that")
             self._file.truncate(end)
         new_hashes.seek(0)
         shutil.copyfileobj(new_hashes, self._file)
+        self._sync()
+
+    def _sync(self) -> None:
         self._file.flush()
         sync(self._file.fileno())
         sync_directory(self.path.parent)
+
+
+def in_time_order(links: Iterable[Link], on_commit: Callable[[Link, Body], None]) -> Iterator[Link]:
+    """Pass a history on, and give each commit that is not trimmed to `on_commit`.
+
+    A leader whose clock is behind repeats the time of the last commit, so times never decrease.
+
+    Raises:
+        HistoryRewrittenError: A commit is malformed, or its time is before that of an earlier one.
+    """
+    previous_ts = previous_us = 0
+    for link in links:
+        # The comparison of hashes comes first, because it names a rewritten commit exactly.
+        yield link
+        if link.is_trimmed:
+            continue
+        try:
+            body = body_of(link.body)
+        except BodyError as error:
+            raise HistoryRewrittenError(f"commit_ts {link.last}: {error}", link.last) from None
+        if body.committed_at_us < previous_us:
+            raise back_dated_error(link.last, previous_ts)
+        previous_ts, previous_us = link.last, body.committed_at_us
+        on_commit(link, body)
+
+
+def back_dated_error(commit_ts: int, earlier_ts: int) -> HistoryRewrittenError:
+    """Return the error for a commit whose time is before that of an earlier one."""
+    message = f"commit_ts {commit_ts} is back-dated: its time is before that of commit_ts"
+    return HistoryRewrittenError(f"{message} {earlier_ts}", commit_ts)
 
 
 @contextmanager

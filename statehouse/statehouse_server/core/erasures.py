@@ -40,6 +40,7 @@ class StoredErasure(NamedTuple):
     """It covers the versions of earlier commits."""
     prefix: bytes
     """It covers the keys whose encoded names start with this."""
+    committed_at_us: int = 0
 
 
 def erasures_of(
@@ -53,7 +54,8 @@ def erasures_of(
         if commit_ts <= after:
             return
         erasure = codec.decoded(system_records.erasure_of, codec.record_value(row[1]), "erasure")
-        yield StoredErasure(commit_ts, erasure.before or commit_ts, erasure.stored_prefix)
+        _, time_us = codec.decode_record_header(row[1])
+        yield StoredErasure(commit_ts, erasure.before or commit_ts, erasure.stored_prefix, time_us)
         start = row[0] + b"\x00"
 
 

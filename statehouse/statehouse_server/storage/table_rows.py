@@ -2,8 +2,8 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from typing import Final, Protocol
+from itertools import chain, islice
+from typing import Final, Protocol, TypeVar
 
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
 from statehouse_server.core.codec import Head, Latest, decode_latest, decode_record_header
@@ -111,6 +111,14 @@ class Rows(Protocol):
 
     def snapshot(self, table: Table) -> Callable[[bytes], Row | None]:
         """Returns a function like `first`, for the table as it is now."""
+
+
+_Item = TypeVar("_Item")
+
+
+def started(scan: Iterator[_Item]) -> Iterator[_Item]:
+    """Begins a lazy scan now, so that it sees the rows as they are now."""
+    return chain(list(islice(scan, 1)), scan)
 
 
 VERSIONS_MAX: Final = 16 * 1024

@@ -8,6 +8,7 @@ which are in the hash chain, and which retention never trims.
 from collections.abc import Callable, Iterator
 
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.retention.watermarks import compacted_range_at, watermark_of
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.generations import AgentGeneration
@@ -69,7 +70,7 @@ class GenerationCheck:
     def faults(self, last: int, agent: bytes = b"") -> Iterator[str]:
         """Yields an error message, or "", for each generation of one agent or of all."""
         lineage = Lineage(self._rows, last)
-        lineage.check_generations_with(self.check)
+        lineage.check_generations_with(self._check_with_beginning)
         for key in [agent] if agent else self._agents():
             namespace, agent_id = names(key)
             try:
@@ -79,6 +80,20 @@ class GenerationCheck:
                     yield ""
             except (WrongGenerationError, CodecError, MissingRowError) as error:
                 yield f"the row of agent {agent_id!r} is wrong: {error}"
+
+    def _check_with_beginning(
+        self, agent: bytes, generation: AgentGeneration | None, through: int
+    ) -> None:
+        """Also checks that a commit began the generation. Only lists of agents depend on that."""
+        self.check(agent, generation, through)
+        if generation is None or (generation.removed_at and not generation.first_commit_ts):
+            return
+        commit_ts = generation.first_commit_ts
+        if self._rows.get(Table.AGENT_EVENTS, agent + u64(commit_ts)) is not None:
+            return
+        is_trimmed = compacted_range_at(self._rows, commit_ts) is not None
+        if not is_trimmed or watermark_of(self._rows, agent).events < commit_ts:
+            raise WrongGenerationError("it did not begin with that commit")
 
     def _agents(self) -> Iterator[bytes]:
         """Yields the agents that have a row, and those that have keys and so should have one."""

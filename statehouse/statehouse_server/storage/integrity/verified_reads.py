@@ -14,7 +14,7 @@ from collections.abc import Collection, Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from statehouse_server.core import codec
+from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
@@ -34,6 +34,7 @@ from statehouse_server.core.keys import (
     latest_key,
     names,
     record_key,
+    terminated,
     u64,
 )
 from statehouse_server.core.model import EventOperationRow, Kind
@@ -44,13 +45,16 @@ from statehouse_server.storage.integrity.generation_check import (
     WrongGenerationError,
 )
 from statehouse_server.storage.integrity.head_links import require_link
+from statehouse_server.storage.integrity.key_index_check import LOOKUP_ROWS, is_indexed
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
-from statehouse_server.storage.integrity.verification import Verification, is_indexed, is_value_gone
+from statehouse_server.storage.integrity.stored_head import is_past_head
+from statehouse_server.storage.integrity.verification import Verification, is_value_gone
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
+_ERASURE_KEY: Final = terminated(system_records.ERASED)
 _RECENT_EVENTS_MAX: Final = 16
 _CACHED_COMMITS_MAX: Final = 256
 
@@ -244,11 +248,13 @@ class ReadVerifier:
                     yield
             for key, row in self._rows.forward(Table.LATEST, segment.agent, segment.agent):
                 latest, expected = codec.decode_latest(row), newest.pop(key, None)
-                if due():
+                if due(rows=LOOKUP_ROWS if latest[1] > self._last else 1):
                     yield
                 if key == segment.agent:
                     continue
-                if latest[1] > segment.through:
+                if latest[1] > self._last:
+                    matches = is_indexed(self._rows, key, self._last)
+                elif latest[1] > segment.through:
                     matches = expected is None or expected[0] < latest[0]
                 elif latest[1] <= segment.since:
                     matches = expected is None
@@ -347,16 +353,26 @@ class ReadVerifier:
 
     def _was_committed(self, key: bytes, latest: Latest) -> bool:
         version, commit_ts, kind, committed_at_us = latest
+        if is_past_head(self._rows, commit_ts, self._last):
+            return False
         header = codec.encode_record_header(kind, committed_at_us)
         if self._committed_summary(key, commit_ts, version).startswith(header):
             return True
-        if kind == _TOMBSTONE:
-            # An erasure deletes keys that its event does not name.
-            agent = agent_of(key)
-            erasures = erasures_of(self._rows, agent, commit_ts - 1, commit_ts)
-            if any(key.startswith(agent + erasure.prefix) for erasure in erasures):
-                return True
-        return self._is_compacted(commit_ts)
+        if kind == _TOMBSTONE and self._was_deleted_by_erasure(key, commit_ts):
+            return True
+        record = record_key(key, commit_ts, version)
+        return self._is_compacted(commit_ts) and is_value_gone(self._rows, record)
+
+    def _was_deleted_by_erasure(self, key: bytes, commit_ts: int) -> bool:
+        """An erasure deletes keys that its event does not name."""
+        agent = agent_of(key)
+        erasures = erasures_of(self._rows, agent, commit_ts - 1, commit_ts)
+        if not any(key.startswith(agent + erasure.prefix) for erasure in erasures):
+            return False
+        record = self._rows.first(Table.RECORDS, record_key(agent + _ERASURE_KEY, commit_ts))
+        if record is not None:
+            self.check_value(*record)
+        return record is not None
 
     def check_latest(self, key: bytes, at: int, version: int) -> None:
         """Checks that `version` (0 for none) is the key's latest at `at`. Raises RequestError."""

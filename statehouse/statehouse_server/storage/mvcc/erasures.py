@@ -32,6 +32,7 @@ from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _ERASURE_KEY = terminated(system_records.ERASED)
+_SYSTEM_PREFIX = system_records.PREFIX.encode()
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
@@ -73,23 +74,24 @@ class Erasures:
         if erasures is None:
             erasures = self._cache[agent] = _AgentErasures(self._rows, agent)
         name = key[len(agent) : -SUFFIX_BYTES]
-        if self._any_accounts_for(erasures.covering(name), key, name, row):
+        if name.startswith(_SYSTEM_PREFIX) and name != system_records.ATTRIBUTES_KEY:
+            return False
+        if self._any_accounts_for(erasures.covering(name), key, row):
             return True
         if not codec.is_erased(row):
             return False
         # The value may have been erased since the erasures were loaded.
         erasures.load_later()
-        return self._any_accounts_for(erasures.covering(name), key, name, row)
+        return self._any_accounts_for(erasures.covering(name), key, row)
 
-    def _any_accounts_for(
-        self, erasures: Iterable[StoredErasure], key: bytes, name: bytes, row: bytes
-    ) -> bool:
-        commit_ts, _ = decode_record_suffix(key)
+    def _any_accounts_for(self, erasures: Iterable[StoredErasure], key: bytes, row: bytes) -> bool:
+        commit_ts, version = decode_record_suffix(key)
         for erasure in erasures:
             if codec.is_erased(row) and commit_ts < erasure.before:
                 return True
-            if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE_KEY:
-                return not self._excludes(key, erasure)
+            if not row[0] and commit_ts == erasure.commit_ts:
+                tombstone = codec.encode_record_header(_TOMBSTONE, erasure.committed_at_us)
+                return row == tombstone and version > 1 and not self._excludes(key, erasure)
         return False
 
     def _excludes(self, key: bytes, erasure: StoredErasure) -> bool:

@@ -134,7 +134,9 @@ def test_missing_row_of_an_earlier_generation_is_reported(store, name):
     store.rows.write([], [ROWS[name]])
     assert_nothing_wrong_is_served(store, VerifiedAgents())
     *_, result = store.view().verify()
-    assert "the row of agent 'r' is wrong" in result.fault
+    assert result.fault == "it is missing from the index of removals"
+    *_, result = store.view().verify(0, "default", "r")
+    assert result.fault
 
 
 def test_a_view_accepts_rows_that_were_written_after_it(store):

@@ -238,10 +238,10 @@ def test_verification_reports_progress(store, monkeypatch):
         progress = [
             None if row is None else (row.events, row.through, row.finished) for row in rows
         ]
-        # Five events, then the records of six operations, then three agents and their attributes.
+        # Five events, then the records of six operations, then the other tables.
         event_progress = [None, (2, 2, False), None, (4, 4, False), None]
         assert progress[:5] == event_progress
-        assert progress[5:] == [(5, 5, False), None] * 3 + [None] * 6 + [(5, 5, True)]
+        assert progress[5:] == [(5, 5, False), None] * 3 + [None] * 11 + [(5, 5, True)]
         assert [row.records for row in rows if row] == [0, 0, 1, 3, 5, 6]
         agent_rows = list(view.verify(namespace="default", agent_id="a"))
         assert [row is None for row in agent_rows] == [True, False] * 2 + [True, True, False]
