@@ -116,6 +116,11 @@ class Rows(Protocol):
 _Item = TypeVar("_Item")
 
 
+def long_scan(rows: Rows, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
+    """Like `Rows.forward`, but reads a few rows ahead, which costs less."""
+    return chain.from_iterable(rows.batches(table, start, prefix))
+
+
 def started(scan: Iterator[_Item]) -> Iterator[_Item]:
     """Begins a lazy scan now, so that it sees the rows as they are now."""
     return chain(list(islice(scan, 1)), scan)

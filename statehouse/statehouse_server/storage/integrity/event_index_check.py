@@ -10,7 +10,6 @@ between the starts of two scans.
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain
 from typing import Final
 
 from statehouse_server.core import codec, system_records
@@ -41,11 +40,12 @@ from statehouse_server.storage.integrity.time_index_check import TimeIndexCheck
 from statehouse_server.storage.integrity.verified_agents import Fault
 from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, started
 
-_AGENT_EVENTS: Final = Table.AGENT_EVENTS
+# Enum member lookups are slow, and every event needs these.
+_AGENT_EVENTS, _RUNS, _CAUSES = Table.AGENT_EVENTS, Table.RUNS, Table.CAUSES
 _INDEXES: Final = {
     _AGENT_EVENTS: "the index of each agent's commits",
-    Table.RUNS: "the index of runs",
-    Table.CAUSES: "the index of causes",
+    _RUNS: "the index of runs",
+    _CAUSES: "the index of causes",
     Table.FORKS: "the index of forks",
     Table.GENERATIONS: "the index of removals",
     Table.ERASURES: "the index of erasures",
@@ -110,11 +110,13 @@ class EventIndexCheck:
             if operation.key in system_records.NEVER_TRIMMED:
                 entries.update(self._entries_of_system_record(operation, event.commit_ts))
         if metadata.run_id:
-            skipped = [action.skipped for action in event.actions if action.skipped]
-            for namespace in {row.namespace for row in chain(event.operations, skipped)}:
-                entries.add((Table.RUNS, run_key(namespace, metadata.run_id) + commit_ts, b""))
+            rows = event.operations
+            if event.actions:
+                rows += tuple(action.skipped for action in event.actions if action.skipped)
+            for row in rows:
+                entries.add((_RUNS, run_key(row.namespace, metadata.run_id) + commit_ts, b""))
         for cause in metadata.caused_by:
-            entries.add((Table.CAUSES, u64(cause) + commit_ts, b""))
+            entries.add((_CAUSES, u64(cause) + commit_ts, b""))
         return entries
 
     def _entries_of_system_record(
@@ -135,8 +137,7 @@ class EventIndexCheck:
     def _subtract(self, table: Table, batch: list[Row]) -> Fault | None:
         """Takes the rows of commits up to the view's last out of the sum."""
         secret, last = self._secrets[table], u64(self._last)
-        for row in batch:
-            _, key, value = _entry_of(table, *row)
+        for key, value in _derived_parts(table, batch):
             if key[-8:] <= last:
                 self._difference -= hash(secret + key + value)
             elif is_past_head(self._rows, number_of(key), self._last):
@@ -185,15 +186,23 @@ class EventIndexCheck:
         return False
 
 
+def _derived_parts(table: Table, batch: list[Row]) -> list[Row]:
+    """Returns the part of each stored row that follows from its event."""
+    if table in (_AGENT_EVENTS, Table.GENERATIONS):
+        # `_AgentRowCheck` and generation_check.py check the values.
+        return [(key, b"") for key, _ in batch]
+    if table is Table.ERASURES:
+        return [_as_finished(*row) for row in batch]
+    return batch
+
+
+def _as_finished(key: bytes, value: bytes) -> Row:
+    """Returns the row that an erasure has once it is finished."""
+    return (key, value) if key.startswith(DONE) else (done_key(decode_job(value).commit_ts), key)
+
+
 def _entry_of(table: Table, key: bytes, value: bytes) -> _Entry:
-    """Returns the part of a stored row that follows from its event."""
-    if table is _AGENT_EVENTS:
-        return table, key, b""  # `_AgentRowCheck` checks the value.
-    if table is Table.GENERATIONS:
-        return table, key, b""  # generation_check.py checks the value.
-    if table is Table.ERASURES and not key.startswith(DONE):
-        return table, done_key(decode_job(value).commit_ts), key
-    return table, key, value
+    return table, *_derived_parts(table, [(key, value)])[0]
 
 
 class _AgentRowCheck:

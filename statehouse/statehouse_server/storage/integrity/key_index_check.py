@@ -32,7 +32,7 @@ from statehouse_server.core.pauses import Pause
 from statehouse_server.core.system_records import ERASED, REMOVED
 from statehouse_server.storage.integrity.stored_head import is_past_head
 from statehouse_server.storage.integrity.verified_agents import Fault
-from statehouse_server.storage.table_rows import Rows, YieldPoint
+from statehouse_server.storage.table_rows import Rows, YieldPoint, long_scan
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _REMOVAL_KEY: Final = terminated(REMOVED)
@@ -58,8 +58,8 @@ class KeyIndexCheck:
         self._through = through
         self._last = last
         self._due = YieldPoint().due
-        self._latest = rows.forward(Table.LATEST, prefix, prefix)
-        self._live = rows.forward(Table.LIVE, prefix, prefix)
+        self._latest = long_scan(rows, Table.LATEST, prefix, prefix)
+        self._live = long_scan(rows, Table.LIVE, prefix, prefix)
         self._next_latest = next(self._latest, _END)
         self._next_live = next(self._live, _END)[0]
         # Of the previous record. The versions of a key are scanned from the newest to the oldest.

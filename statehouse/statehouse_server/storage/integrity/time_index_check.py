@@ -6,7 +6,6 @@ reads then look at the events (`last_commit_at`).
 """
 
 from collections.abc import Iterator
-from itertools import chain
 from typing import Final
 
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at
@@ -15,7 +14,7 @@ from statehouse_server.core.keys import Table, number_of, u64
 from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.integrity.stored_head import is_past_head
 from statehouse_server.storage.integrity.verified_agents import Fault
-from statehouse_server.storage.table_rows import Rows, YieldPoint
+from statehouse_server.storage.table_rows import Rows, YieldPoint, long_scan
 
 _END: Final = (b"\xff" * 9, b"")
 _WRONG: Final = "the index of times is wrong for this commit"
@@ -31,7 +30,7 @@ class TimeIndexCheck:
     def __init__(self, rows: Rows, head: Head) -> None:
         self._rows = rows
         self._head = head
-        self._scan = chain.from_iterable(rows.batches(Table.TIMES, b"", b""))
+        self._scan = long_scan(rows, Table.TIMES, b"", b"")
         self._next_row = next(self._scan, _END)
         self._fault: Fault | None = None
         # Of the previous event.
