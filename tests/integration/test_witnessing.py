@@ -16,6 +16,7 @@ import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.cli.main import run
 from statehouse.errors import UnverifiableError
+from statehouse.forgetting import forget
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse_proto import routing
 from statehouse_proto.services import CLUSTER_SERVICE
@@ -76,10 +77,20 @@ def start(secure):
     eventually(lambda: counts() == expected, timeout_s=120)
 
 
+def restart_a_day_later(secure, tmp_path, monkeypatch):
+    stop(secure)
+    (tmp_path / "clock").mkdir()
+    (tmp_path / "clock/sitecustomize.py").write_text(A_DAY_LATER)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "clock"), prepend=os.pathsep)
+    start(secure)
+
+
 def chat(client):
     builder = StateGraph(MessagesState).add_node("bot", lambda _: {}).add_edge(START, "bot")
     graph = builder.compile(checkpointer=StatehouseSaver(client, head_file="head.json"))
-    return graph.invoke({"messages": ["hello"]}, {"configurable": {"thread_id": "t"}})["messages"]
+    return graph.invoke(
+        {"messages": ["hello"]}, {"configurable": {"thread_id": "t", "user_id": "ada"}}
+    )["messages"]
 
 
 @pytest.fixture
@@ -92,12 +103,8 @@ def loan(secure, witness, tmp_path, monkeypatch):
         commit_ts = admin.put("loan", "approval", {"amount": 80000})
         heads = [admin.head(operations.put("worker", "heartbeat", beat)) for beat in range(3)]
     Path("head.json").write_text(json.dumps(heads[0].to_dict()))
-    assert witness()["created"]
-    stop(secure)
-    (tmp_path / "clock").mkdir()
-    (tmp_path / "clock/sitecustomize.py").write_text(A_DAY_LATER)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "clock"), prepend=os.pathsep)
-    start(secure)
+    assert witness("--keep", "default")["created"]
+    restart_a_day_later(secure, tmp_path, monkeypatch)
     with secure.client() as admin:
         admin.put("clock", "first", 1)
         eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2, timeout_s=120)
@@ -128,9 +135,93 @@ def forge(node, commit_ts, *, amount=80000, user="admin", shift_us=0):
         (Table.EVENTS, u64(commit_ts), forged_hash + body),
         (Table.EVENTS, u64(gap.last), watermarks.encode_compacted_range(gap)),
     ]
-    database.write(puts, [])
+    database.write([], [(Table.TIMES, u64(event.committed_at_us))])
+    database.write([*puts, (Table.TIMES, u64(time_us), u64(commit_ts))], [])
     database.sync()
     database.release()
+
+
+def pass_off_as_trimmed(node, commit_ts):
+    """Remove the second commit of an agent with one key from a stopped node."""
+    database = Database(database_in_use(node.data / "state"))
+    previous, row = (database.get(Table.EVENTS, u64(commit_ts + n)) for n in (-1, 0))
+    event, first = codec.decode_event(row), codec.decode_event(previous)
+    (write,) = event.operations
+    agent = keys.agent_key(write.namespace, write.agent_id)
+    latest = agent + keys.terminated(write.key)
+    gap = watermarks.CompactedRange(
+        row[:32], commit_ts, commit_ts, event.committed_at_us, previous[:32]
+    )
+    watermark = watermarks.watermark_of(database, watermarks.EVERYTHING)._replace(events=commit_ts)
+    puts = [
+        (Table.EVENTS, u64(commit_ts), watermarks.encode_compacted_range(gap)),
+        (Table.TRIMMED, watermarks.EVERYTHING, watermarks.encode_watermark(watermark)),
+        (Table.LATEST, latest, codec.encode_latest(1, commit_ts - 1, 1, first.committed_at_us)),
+        (Table.LATEST, agent, codec.encode_latest(1, commit_ts - 1, 0, first.committed_at_us)),
+    ]
+    record = keys.record_key(latest, commit_ts, write.version)
+    database.write(puts, [(Table.RECORDS, record), (Table.AGENT_EVENTS, agent + u64(commit_ts))])
+    database.sync()
+    database.release()
+
+
+def test_a_kept_commit_cannot_be_passed_off_as_trimmed(secure, witness):
+    with secure.client() as admin:
+        admin.with_options(namespace="chats").retention.set(versions=1)
+        loans = admin.with_options(namespace="loans")
+        loans.put("loan", "approval", "granted")
+        withdrawal = loans.put("loan", "approval", "withdrawn")
+        secure.wait_for(admin, admin.put("clock", "tick", 1))
+    assert not witness("--keep", "loans")["cannot_vouch"]
+    shutil.copy("witness", "without-keep")
+    for nodes in (secure.nodes[-1:], secure.nodes[:-1]):
+        stop(secure)
+        for node in nodes:
+            pass_off_as_trimmed(node, withdrawal)
+        start(secure)
+        fault = witness()["fault"]
+        assert fault.startswith(nodes[0].name)
+        assert "the kept namespace 'loans' has lost 1 of its commits" in fault
+    result = witness("--witness", "without-keep")
+    assert result["appended"]
+    assert result["cannot_vouch"]
+
+
+def test_what_a_rule_has_trimmed_is_noticed_after_the_rule_is_deleted(
+    secure, witness, tmp_path, monkeypatch, capsys
+):
+    faults = {
+        "commit": "has lost 1 of its commits",
+        "value": "was trimmed since the last run",
+        "unseen": "was trimmed since the last run",
+    }
+    with secure.client() as admin:
+        clients = {name: admin.with_options(namespace=name) for name in faults}
+        for name, client in clients.items():
+            client.put("loan", "application", 1)
+            with client.begin_transaction() as tx:
+                tx.put("loan", "other" if name == "unseen" else "approval", 1)
+                if name == "value":
+                    tx.put("loan", "stays", 1)
+            assert witness("--witness", name, "--keep", name)["created"]
+        clients["unseen"].put("loan", "approval", 1)
+        for client in clients.values():
+            client.put("loan", "approval", 2)
+            client.retention.set(versions=1)
+    restart_a_day_later(secure, tmp_path, monkeypatch)
+    with secure.client() as admin:
+        admin.put("clock", "tick", 1)
+        eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2, timeout_s=120)
+        for name, fault in faults.items():
+            admin.with_options(namespace=name).retention.delete()
+            assert fault in witness("--witness", name)["fault"]
+
+    # What was trimmed before a namespace was kept raises no alarm, and is not vouched for.
+    assert run(["verify", "--witness", "witness"]) == 0
+    assert "cannot vouch for the trimmed commits" in capsys.readouterr().out
+    assert witness("--keep", "value", "--keep", "commit")["cannot_vouch"]
+    result = witness()
+    assert (result["appended"], result["cannot_vouch"]) == (True, False)
 
 
 def test_forgeries_behind_a_trimmed_range_are_caught(secure, loan, witness):
@@ -170,7 +261,10 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
         assert [len(chat(admin)), len(chat(admin))] == [2, 3]
 
         admin.erase("loan", key="approval")
-        assert witness()["appended"]
+        ((erasure,),) = [kept["erasures"] for kept in witness()["kept"]]
+        assert (erasure["agent_id"], erasure["login"]) == ("loan", "admin")
+        forget(admin, metadata={"user_id": "ada"})
+        assert [kept["erasures"][0]["agent_id"] for kept in witness()["kept"]] == ["t"]
 
         is_done = Event()
 
@@ -205,6 +299,17 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
         result = witness("--url", node.client_address)
     assert result["bad_commit_ts"] == head.commit_ts + 1
     assert f"claims a restore or recovery at commit_ts {head.commit_ts}." in result["fault"]
+
+
+def test_a_leader_whose_clock_is_behind_raises_no_alarm(secure, loan, witness):
+    assert witness()["appended"]
+    stop(secure)
+    Path("clock/sitecustomize.py").write_text("")
+    start(secure)
+    with secure.client() as admin:
+        for tick in range(3):
+            admin.put("clock", "yesterday", tick)
+            assert witness()["new"] == 1
 
 
 def test_a_node_that_forwards_a_privileged_call_logs_its_client(secure):

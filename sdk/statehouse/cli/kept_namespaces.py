@@ -19,6 +19,7 @@ from statehouse_platform.files import sync, sync_directory
 from statehouse._values.formatting import counted, one_line
 from statehouse._verify import GENESIS, Body, Link
 from statehouse.cli.witness import Witness, back_dated_error
+from statehouse.errors import TrimmedError
 from statehouse.models.events import format_author
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class KeptReport(NamedTuple):
         if self.created:
             summary = f"keeping {name} from now on: {commits}, {erasures}"
         else:
-            summary = f"kept {name}: {commits}, none lost, {erasures}"
+            summary = f"kept {name}: {commits}, no witnessed one lost, {erasures}"
         return "\n".join([summary, *(f"  {erasure}" for erasure in self.erasures)])
 
 
@@ -197,7 +198,7 @@ class KeptNamespaces:
         return ""
 
     def adopt(self, tally: Tally, client: Statehouse, through: int) -> str:
-        """Make a tally what `save` writes, unless values were lost: then describe those.
+        """Make a tally what `save` writes, or else describe what else was lost.
 
         Raises:
             click.ClickException: A namespace has no commits.
@@ -209,27 +210,28 @@ class KeptNamespaces:
                     f"the namespace {name!r} has no commits, so it cannot be kept; nothing was"
                     " changed. Check its spelling"
                 )
-            old_trimmed = trimmed = 0
-            # A commit stays if retention takes only some of its values. Each node's own check
-            # rules that out, but only in a namespace that never had a rule.
+            trimmed = 0
+            # Each node's own check finds a trimmed value in a namespace that never had a rule.
             if count.has_had_rule:
-                old_trimmed, trimmed = self._count_trimmed_values(client, name, through)
-            saved = self._saved.namespaces.get(name)
-            if saved is not None and old_trimmed > saved.trimmed_values:
-                values = counted(old_trimmed - saved.trimmed_values, "value")
-                return f"the kept namespace {name!r} has lost {values} to trimming"
+                scoped = client.with_options(namespace=name)
+                trimmed = _count_trimmed_values(scoped, through)
+                saved = self._saved.namespaces.get(name)
+                if saved and (
+                    trimmed > saved.trimmed_values or self._has_lost_new(scoped, through)
+                ):
+                    return f"the kept namespace {name!r} was trimmed since the last run that passed"
             namespaces[name] = _Contents(count.commits, count.digest.hex(), trimmed)
         self._tally, self._next = tally, _State(1, through, tally.last_us, namespaces)
         return ""
 
-    def _count_trimmed_values(self, client: Statehouse, name: str, through: int) -> tuple[int, int]:
-        """Return their number in the commits that the file has counted, and in all."""
-        old_count = count = 0
-        for event in client.with_options(namespace=name).replay(end_ts=through):
-            count += sum(operation.trimmed for operation in event.operations)
-            if event.commit_ts <= self._saved.through:
-                old_count = count
-        return old_count, count
+    def _has_lost_new(self, client: Statehouse, through: int) -> bool:
+        """Whether a rule, which may be deleted by now, has trimmed a commit that was never seen."""
+        if through > self._saved.through:
+            try:
+                list(client.replay(start_ts=self._saved.through + 1, end_ts=through, limit=1))
+            except TrimmedError:
+                return True
+        return False
 
     def save(self) -> None:
         """Replace the file durably. A kill leaves either the old one or the new one."""
@@ -249,3 +251,9 @@ class KeptNamespaces:
             KeptReport(name, count.commits, name not in self._saved.namespaces, count.erasures)
             for name, count in self._tally.counts.items()
         )
+
+
+def _count_trimmed_values(client: Statehouse, through: int) -> int:
+    """Count them in a namespace's commits. A commit stays if retention needs one of its values."""
+    events = client.replay(end_ts=through, preview_bytes=1)
+    return sum(operation.trimmed for event in events for operation in event.operations)

@@ -5,10 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from threading import Event
 
+import msgspec
 import pytest
 from statehouse._verify import Link
 from statehouse.cli import output
-from statehouse.cli.witness import Comparison, locked_witness
+from statehouse.cli.witness import Comparison, in_time_order, locked_witness
 from statehouse.errors import HistoryRewrittenError, UnavailableError
 from statehouse.groups import Integrity
 
@@ -68,6 +69,17 @@ def test_a_second_run_waits_for_the_first(path, monkeypatch):
             new_hashes.write(sha256(bytes(1)).digest())
             first.append(new_hashes, "c-1")
         assert second.result() == Comparison(matched=1, new=1)
+
+
+def test_a_commit_must_not_be_older_than_an_earlier_one():
+    def commit(commit_ts, time_us):
+        fields = commit_ts, time_us, "", b"", 0, ("", "", "", "", [], []), [], []
+        return Link(commit_ts, commit_ts, b"", False, b"\x02" + msgspec.msgpack.encode(fields))
+
+    links = [commit(1, 50), commit(2, 50), Link(3, 4, b"", True), commit(5, 60)]
+    assert list(in_time_order(links, lambda *_: None)) == links
+    with pytest.raises(HistoryRewrittenError, match=r"commit_ts 5 is back-dated.*commit_ts 2"):
+        list(in_time_order([*links[:3], commit(5, 49)], lambda *_: None))
 
 
 def test_only_a_check_that_passed_appends(ctl, client, path, fail):

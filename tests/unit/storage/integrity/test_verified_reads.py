@@ -7,10 +7,12 @@ from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
-from statehouse_server.core.system_records import Fork, Removal
+from statehouse_server.core.system_records import Fork, Removal, Rule
+from statehouse_server.storage.integrity import large_agents
 
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, system_operation, write
+from tests.unit.storage.timed_history import History
 
 LATEST = latest_key("default", "a", "k")
 
@@ -233,3 +235,43 @@ def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeyp
         monkeypatch.setattr(type(store.rows), "last", last_before_a_commit)
         assert len(list(view.versions("default", "a", "k"))) == 4
     assert read(store)["k"] == b"9"
+
+
+def deleted_at(key, commit_ts, *, with_record):
+    """Returns the rows that say that this commit deleted version 1 of a key."""
+    puts = [(Table.LATEST, key, latest(2, commit_ts, Kind.TOMBSTONE))]
+    if with_record:
+        header = codec.encode_record_header(Kind.TOMBSTONE, START_US)
+        puts.append((Table.RECORDS, record_key(key, commit_ts, 2), header))
+    return puts, [(Table.LIVE, key)]
+
+
+HOLD = latest_key("default", "a", "hold")
+FORGED_INDEX_ROWS = {
+    "far past the head": ([(Table.LATEST, HOLD, latest(1, 2**60))], []),
+    "deleted by the next commit": deleted_at(HOLD, 7, with_record=True),
+    "deleted by its own commit": deleted_at(HOLD, 1, with_record=False),
+    "deleted by a trimmed commit": deleted_at(HOLD, 2, with_record=False),
+    "with a record of a trimmed commit": deleted_at(HOLD, 2, with_record=True),
+    "in a fork": deleted_at(latest_key("default", "f", "hold"), 4, with_record=False),
+}
+
+
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+@pytest.mark.parametrize("forgery", FORGED_INDEX_ROWS)
+def test_a_forged_index_row_does_not_hide_a_value(tmp_path, monkeypatch, forgery, is_large):
+    if is_large:
+        monkeypatch.setattr(large_agents, "SMALL_AGENT_WRITES_MAX", 0)
+    with closing(OnRocksDB(tmp_path)) as store:
+        history = History(store)
+        history.commit(write("hold"))
+        for _ in range(2):
+            history.commit(write("k", namespace="chats"))
+        history.commit(system_operation(Fork("a", 1), agent="f"))
+        history.commit(system_operation(Rule(versions=1), namespace="chats"))
+        history.trim()
+        store.rows.write(*FORGED_INDEX_ROWS[forgery])
+        agent = "f" if forgery == "in a fork" else "a"
+        assert "was altered" in fault(store, agent=agent)[1]
+        with store.view() as view, pytest.raises(RequestError, match="was altered"):
+            [*view.verify_agent("default", agent, ["hold"]), view.get("default", agent, "hold")]

@@ -1,0 +1,91 @@
+"""`verify --keep`. tests/integration/test_witnessing.py uses it against a forger."""
+
+import json
+from pathlib import Path
+
+import pytest
+from statehouse.cli.kept_namespaces import KeptNamespaces
+from statehouse.cli.witness import Witness
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "witness"
+
+
+@pytest.fixture
+def verify(ctl, path):
+    return lambda *options: ctl("verify", "--witness", path, *options)
+
+
+def files(path):
+    return path.read_bytes(), Path(f"{path}.kept").read_bytes()
+
+
+def test_a_namespace_is_remembered_and_each_erasure_is_listed_once(client, verify):
+    name = client.namespace
+    client.put("loan", "card", 1)
+    assert verify().code == 0
+    assert (
+        verify("--keep", name).lines[-1] == f"keeping {name} from now on: 1 commit, 0 new erasures"
+    )
+    client.erase("loan", key="card", reason="asked\nlogin=grace")
+    summary, erasure = verify().lines[-2:]
+    assert summary == f"kept {name}: 2 commits, no witnessed one lost, 1 new erasure"
+    assert erasure.startswith(f"  ts={client.head().commit_ts}  agent=loan  asked")
+    (kept,) = json.loads(verify("-o", "json").out)["witness"]["kept"]
+    assert kept == {"namespace": name, "commits": 2, "created": False, "erasures": []}
+
+
+def test_a_namespace_without_commits_is_refused(client, verify, path):
+    client.put("loan", "card", 1)
+    result = verify("--keep", client.namespace, "--keep", "laons")
+    assert (result.code, path.read_bytes(), Path(f"{path}.kept").exists()) == (1, b"", False)
+    assert "'laons' has no commits" in result.err
+
+
+def test_keep_needs_a_witness_and_a_cluster(ctl, verify):
+    assert ctl("verify", "--keep", "loans").code == 2
+    assert verify("--keep", "loans", "--file", __file__).code == 2
+
+
+def test_only_a_rule_that_trims_fails_and_only_until_it_is_deleted(client, verify, path):
+    client.put("loan", "card", 1)
+    client.retention.set()
+    assert verify("--keep", client.namespace).code == 0
+    saved = files(path)
+    client.retention.set(agents="loan", versions=3)
+    result = verify()
+    assert (result.code, files(path)) == (1, saved)
+    assert "has a retention rule that keeps only the last 3" in result.err
+    client.retention.delete(agents="loan")
+    assert verify().code == 0
+
+
+@pytest.mark.parametrize("step", [(KeptNamespaces, "save"), (Witness, "append")], ids=["1", "2"])
+def test_a_run_that_dies_between_its_writes_loses_nothing(client, verify, monkeypatch, step):
+    def die(*_):
+        raise OSError("killed")
+
+    for _ in ("the first run", "a later one"):
+        client.put("loan", "card", 1)
+        client.erase("loan", key="card")
+        with monkeypatch.context() as patch:
+            patch.setattr(*step, die)
+            assert verify("--keep", client.namespace).code == 1
+        assert verify("--keep", client.namespace).lines[-2].endswith("1 new erasure")
+
+
+def test_a_lost_witness_and_a_damaged_second_file_fail(client, verify, path):
+    client.put("loan", "card", 1)
+    verify("--keep", client.namespace)
+    hashes, counts = files(path)
+    path.unlink()
+    for _ in range(2):
+        assert "is missing or empty" in verify().err
+    path.write_bytes(hashes)
+    for damaged in (b"", counts[:-5], b"{}"):
+        Path(f"{path}.kept").write_bytes(damaged)
+        result = verify()
+        assert (result.code, files(path)) == (1, (hashes, damaged))
+        assert "is damaged" in result.err
