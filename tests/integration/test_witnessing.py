@@ -263,7 +263,7 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
         admin.erase("loan", key="approval")
         ((erasure,),) = [kept["erasures"] for kept in witness()["kept"]]
         assert (erasure["agent_id"], erasure["login"]) == ("loan", "admin")
-        forget(admin, metadata={"user_id": "ada"})
+        forget(admin, metadata={"user_id": "ada"}, reason="asked")
         assert [kept["erasures"][0]["agent_id"] for kept in witness()["kept"]] == ["t"]
 
         is_done = Event()

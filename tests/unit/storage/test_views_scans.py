@@ -211,5 +211,6 @@ class TestYields:
 
     def test_over_a_long_verification(self, sparse_view):
         yields, rows = self.yields(sparse_view.verify())
-        # The operations of its events, then its records. One pause is a row that shows progress.
-        assert (yields, rows) == (9 + 9 - 1, 2)
+        # The operations of its events, its records, and the index of each agent's events. One pause
+        # is a row that shows progress.
+        assert (yields, rows) == (9 + 9 + 5 - 1, 2)

@@ -83,6 +83,8 @@ class KeyIndexCheck:
         if self._next_latest[0] != key and self._next_latest[0] == agent_of(key):
             self._next_latest = next(self._latest, _END)  # See event_index_check.py for this row.
         kind, time_us = codec.decode_record_header(row)
+        if kind == codec.TRIMMED:
+            return False
         if self._next_latest != (key, codec.encode_latest(version, commit_ts, kind, time_us)):
             return False
         if kind != _TOMBSTONE and self._next_live == key:
@@ -97,7 +99,7 @@ class KeyIndexCheck:
         key = record[:-SUFFIX_BYTES]
         commit_ts, version = decode_record_suffix(record)
         if key == self._key:
-            if not self._may_skip_versions(commit_ts, row):
+            if not self._may_skip_versions(commit_ts, version, row):
                 return _fault(key, commit_ts, self._version - 1, "is missing")
         elif fault := (yield from self._pass_rows_without_records(key)):
             return fault
@@ -116,11 +118,11 @@ class KeyIndexCheck:
         """Checks the index rows after the last record."""
         return self._pass_rows_without_records(_AFTER_ALL_KEYS)
 
-    def _may_skip_versions(self, commit_ts: int, row: bytes) -> bool:
+    def _may_skip_versions(self, commit_ts: int, version: int, row: bytes) -> bool:
         """Whether version numbers may have a gap between this record and the newer one."""
         if self._version <= 1:
             return False  # A read takes version 1 to mean that there is no older record.
-        if is_trimmed(row):
+        if is_trimmed(row) and version < self._version:
             return True
         # Numbers jump at the first write after a removal. Before that write, an erasure may have
         # added its own record in the removal's commit, or a tombstone for an inherited key.

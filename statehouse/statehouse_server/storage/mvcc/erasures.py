@@ -35,6 +35,7 @@ _ERASURE_KEY = terminated(system_records.ERASED)
 _SYSTEM_PREFIX = system_records.PREFIX.encode()
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
+_CACHED_AGENTS_MAX: Final = 1024
 
 
 class _AgentErasures:
@@ -72,6 +73,8 @@ class Erasures:
         agent = agent_of(key)
         erasures = self._cache.get(agent)
         if erasures is None:
+            if len(self._cache) == _CACHED_AGENTS_MAX:
+                self._cache.clear()
             erasures = self._cache[agent] = _AgentErasures(self._rows, agent)
         name = key[len(agent) : -SUFFIX_BYTES]
         if name.startswith(_SYSTEM_PREFIX) and name != system_records.ATTRIBUTES_KEY:

@@ -9,6 +9,7 @@ from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     CompactedRange,
     TrimWatermark,
+    compacted_range_at,
     encode_compacted_range,
     encode_watermark,
     sweep_of,
@@ -229,3 +230,33 @@ def test_erasure_does_not_mask_a_forged_delete_outside_its_scope(history):
     history.store.rows.write(forged, [(Table.LIVE, key)])
     with history.store.view() as view:
         assert any(row.fault for row in view.verify() if row)
+
+
+@pytest.fixture
+def beside_a_range(history):
+    """Commit 6 is trimmed. 7 replaces it, and 5 wrote the current value of l."""
+    for value in (b"1", b"2"):
+        history.commit(write("k", value, agent="chat"))
+    history.trim()
+    assert history.faults() == []
+    return history.store
+
+
+@pytest.mark.parametrize(("name", "version"), [("l", 3), ("k", 4)])
+def test_a_marker_cannot_replace_a_current_value(beside_a_range, name, version):
+    key = latest_key("default", "a", name)
+    marker = codec.encode_record_header(Kind.JSON | codec.TRIMMED, START_US)
+    latest = codec.encode_latest(version, 6, codec.TRIMMED, START_US)
+    forged = [(Table.RECORDS, record_key(key, 6, version), marker), (Table.LATEST, key, latest)]
+    beside_a_range.rows.write(forged, [])
+    with beside_a_range.view() as view:
+        assert any(row.fault for row in view.verify() if row)
+
+
+def test_a_trimmed_range_cannot_be_later_than_the_next_event(beside_a_range):
+    """A read at a time could otherwise stop at the range, and miss that event."""
+    compacted = compacted_range_at(beside_a_range.rows, 6)._replace(committed_at_us=2**60)
+    beside_a_range.rows.write([(Table.EVENTS, u64(6), encode_compacted_range(compacted))], [])
+    with beside_a_range.view() as view:
+        (fault,) = [row.fault for row in view.verify() if row and row.fault]
+    assert "its time is before" in fault
