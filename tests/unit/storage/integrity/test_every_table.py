@@ -392,7 +392,17 @@ def test_every_table_is_used_and_is_either_attacked_or_listed_in_the_guarantee(r
     assert [words for words in NOT_CHECKED.values() if words not in gaps] == []
 
 
-@pytest.mark.parametrize("table", FORGED_VALUES, ids=lambda table: table.name)
+SLOW_TABLES = (Table.PARTS, Table.UPLOADS)
+"""Most of their forgeries are harmless, and each of those costs all reads."""
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        pytest.param(table, id=table.name, marks=pytest.mark.slow if table in SLOW_TABLES else ())
+        for table in FORGED_VALUES
+    ],
+)
 def test_a_forgery_fails_verify_or_changes_no_read(rows, table):
     reads = Reads(rows)
     expected = reads.results(rows)
