@@ -20,6 +20,7 @@ from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
+from statehouse_server.core.keys import META_STATE, Table
 from statehouse_server.core.model import CommitResult
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
@@ -107,6 +108,8 @@ class MemoryStore:
         engine = Engine(EngineView(self.rows, self.head))
         results = [engine.apply(body, entry.index) for entry, body in batch]
         puts, deletes, head, *_ = engine.effects()
+        # Verification reads the head here. Without the position, the row is equal on all nodes.
+        puts.append((Table.META, META_STATE, codec.encode_state(codec.State(0, 0, head))))
         self.rows.write(puts, deletes)
         if configuration is None:
             configuration = self.configuration()

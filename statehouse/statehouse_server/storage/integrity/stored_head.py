@@ -12,7 +12,8 @@ def stored_head(rows: Rows) -> Head:
     It is written together with the rows of its commits, so it covers every genuine row that was
     read before this call.
     """
-    return codec.decode_state(rows.get(Table.META, META_STATE) or b"").head
+    row = rows.get(Table.META, META_STATE)
+    return Head() if row is None else codec.decode_state(row).head
 
 
 def is_past_head(rows: Rows, commit_ts: int, last: int) -> bool:
