@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.9.0"
-RELEASE_COMMIT: Final = "34864e5d"
+RELEASE: Final = "0.10.0"
+RELEASE_COMMIT: Final = "4dadb83a"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:

@@ -24,6 +24,7 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks import conversation_data as data
 from tests.frameworks import session_data, upgrade_run
+from tests.frameworks.model_requests_support import RULES, bot, say
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
@@ -89,6 +90,17 @@ def write_langgraph(client):
     store.put(MEMORIES, LONG_NAME, {"text": "allergic to peanuts"})
     config = data.config("remembering") | {"metadata": {"user_id": "ada"}, "tags": ["support"]}
     memory_graph(client).invoke({"messages": ["any pets?"]}, config)
+
+
+def recording_bot(client, day):
+    """Sends only the last message, with a prompt in which one line changes."""
+    saver = StatehouseSaver(client, record_requests=True)
+    return bot(saver, prompt=lambda: f"It is {day}.\n{RULES}", keep=1)
+
+
+def write_requests(client):
+    say(recording_bot(client, "Monday"), "I am allergic to peanuts.")
+    say(recording_bot(client, "Friday"), "Which dessert?")
 
 
 def write_deep_agent(client):
@@ -159,6 +171,7 @@ def write(url, now):
     for namespace, writer in (
         ("chat", write_chat),
         ("langgraph", write_langgraph),
+        ("requests", write_requests),
         ("deepagents", write_deep_agent),
         ("retained", write_retained),  # features.py gives this namespace a retention rule.
         ("anthropic_memory", write_memory_tool),

@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 import pytest
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.langgraph import StatehouseStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, read_requests
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
@@ -24,6 +24,7 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from scripts.bench import checkout
 from statehouse import StaleOwnerError, Statehouse, StatehouseError, ThreadDeletedError, __version__
 from tests.frameworks import upgrade_bot, upgrade_run
+from tests.frameworks.model_requests_support import bot, recorded, scripted, texts_of
 from tests.helpers import members
 from tests.helpers.embedded import is_open
 from tests.helpers.markers import random_letters
@@ -33,7 +34,7 @@ from tests.oracle.combined_checks import texts_in_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-OLD_LEVEL = 4
+OLD_LEVEL = 5
 """The feature level of `checkout.RELEASE`."""
 
 OLDER_NODE_WARNING = "which is older than this client"
@@ -444,6 +445,21 @@ def test_a_cluster_is_upgraded_and_rolled_back_during_a_long_run(old, mixed, bot
     mixed.bots.wait_for_turns()
     finish_the_run()
     mixed.check_replicas()
+
+
+def test_an_old_client_continues_a_thread_that_has_records(old, bots, statehouse_server):
+    with statehouse_server.client() as client:
+        given, config = [], upgrade_bot.config_of("ada")
+        graph = bot(StatehouseSaver(client, record_requests=True), scripted(given))
+        graph.invoke({"messages": ["Before the old client"]}, config)
+        bots.start(old, statehouse_server.url, "ada")
+        bots.stop()
+        assert read_requests(client, "thread-ada") == []
+        assert "Before the old" in old.statehousectl(statehouse_server.url, "replay", "thread-ada")
+
+        graph.invoke({"messages": ["After it"]}, config)
+        assert list(map(texts_of, recorded(client, "thread-ada"))) == given
+        assert bots.turns_of("ada")[-1]["answer"] in given[-1]
 
 
 def test_an_embedded_directory_is_upgraded(old, bots, tmp_path):
