@@ -11,12 +11,12 @@ from langchain.agents.middleware import (
     ContextEditingMiddleware,
     SummarizationMiddleware,
 )
-from langchain_core.messages import AIMessage, HumanMessage, SystemMessage
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import add_messages
 from statehouse.cli import main
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 
 from statehouse import provenance
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -145,7 +145,7 @@ def test_messages_in_another_form_were_sent(saver, capsys, rebuild):
         return {"messages": [scripted().invoke(rebuild(state["messages"]))]}
 
     say(graph_of(answer, checkpointer=saver), "yes", "yes")
-    assert "sent every message that the thread had then" in explain(capsys, "t")
+    assert "sent every message that the graph's state had then" in explain(capsys, "t")
 
 
 def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, capsys):
@@ -157,6 +157,77 @@ def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, ca
     printed = explain(capsys, "t")
     assert "quoted user: no" in printed
     assert (printed.count("not sent"), f"not sent user: {ALLERGY}" in printed) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("question", "request_of", "expected"),
+    [
+        ("Which dessert?", lambda text: f"Question: {text}", "quoted user: Which dessert?"),
+        ('Is "crème" in it, please?', lambda text: json.dumps([text]), "quoted user: Is"),
+        ("vegan", lambda _: [SystemMessage("We are vegan."), "Go on."], "not sent user: vegan"),
+    ],
+    ids=["template", "json", "chance"],
+)
+def test_a_question_inside_another_message(saver, capsys, question, request_of, expected):
+    def answer(state):
+        return {"messages": [scripted().invoke(request_of(state["messages"][-1].text))]}
+
+    say(graph_of(answer, checkpointer=saver), ALLERGY, question)
+    printed = explain(capsys, "t")
+    assert expected in printed
+    assert f"not sent user: {ALLERGY}" in printed
+
+
+@pytest.mark.parametrize("checkpointer", [None, False])
+def test_what_a_supervisor_keeps_from_its_worker_was_not_sent(saver, capsys, checkpointer):
+    worker = bot(checkpointer)
+
+    def delegate(state):
+        task = {"messages": [state["messages"][-1].text]}
+        return {"messages": worker.invoke(task)["messages"][-1:]}
+
+    say(graph_of(delegate, checkpointer=saver), ALLERGY, "Which dessert?")
+    printed = explain(capsys, "t")
+    assert f"not sent user: {ALLERGY}" in printed
+    assert "not sent user: Which" not in printed
+
+
+def test_a_message_that_an_earlier_step_removed(saver, capsys, page):
+    def trim(state):
+        return {"messages": [RemoveMessage(message.id) for message in state["messages"][:-1]]}
+
+    def answer(state):
+        return {"messages": [scripted().invoke(state["messages"])]}
+
+    builder = StateGraph(MessagesState).add_sequence([trim, answer])
+    say(builder.add_edge(START, "trim").compile(checkpointer=saver), *DINNER)
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert f"removed user: {ALLERGY}" in shown
+
+
+def test_the_prompt_is_what_the_thread_does_not_have(saver, capsys):
+    pages = ["Never refund.", "Refund within 30 days."]
+
+    def plain(state):
+        reply = scripted().invoke(state["messages"])
+        scripted().invoke("Check the answer.")
+        return {"messages": [reply]}
+
+    def with_page(state):
+        request = [SystemMessage(RULES), pages.pop(), *state["messages"]]
+        return {"messages": [scripted().invoke(request)]}
+
+    say(graph_of(plain, checkpointer=saver), "Hello", "Again")
+    assert explain(capsys, "t").count("same prompt") == 2
+    say(graph_of(with_page, checkpointer=saver), "Hello", "Again", thread="rag")
+    assert "was: Refund within 30 days. now: Never refund." in explain(capsys, "rag")
+
+
+def test_a_failed_call_is_not_shown_as_that_of_the_last_answer(saver, server, capsys):
+    say(bot(saver), "Hello")
+    with pytest.raises(Exception, match="too long"):
+        say(bot(saver, server.openai("broken")), "And now?")
+    assert "last run failed, after user: And now?" in explain(capsys, "t")
 
 
 def test_a_list_of_messages_with_another_name(saver, capsys):
@@ -204,7 +275,7 @@ def test_the_answer_of_a_subgraph_is_explained_by_its_own_call(saver, capsys):
     assert "not recorded" not in printed
 
 
-def test_an_answer_that_langchain_did_not_report_is_not_recorded(saver, capsys, page):
+def test_an_answer_that_langchain_did_not_report_is_not_recorded(statehouse, saver, capsys, page):
     def classify(state):
         scripted().invoke([SystemMessage("Classify."), *state["messages"]])
 
@@ -214,8 +285,9 @@ def test_an_answer_that_langchain_did_not_report_is_not_recorded(saver, capsys, 
 
     builder = StateGraph(MessagesState).add_sequence([classify, answer])
     say(builder.add_edge(START, "classify").compile(checkpointer=saver), "Hello")
-    assert "was not recorded. This is the latest call" in explain(capsys, "t")
+    assert "was not recorded. These are the latest calls" in explain(capsys, "t")
     assert "was not recorded" in text_of(page())
+    assert [request.node for request in read_requests(statehouse, "t")] == ["classify"]
 
 
 def test_a_failed_step_shows_its_traceback_without_variables(saver, statehouse, capsys, page):

@@ -9,6 +9,7 @@ from itertools import count
 
 import pytest
 from langchain_core.messages import AIMessage
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from statehouse.errors import LostValueError
@@ -299,3 +300,14 @@ def test_work_that_outlives_its_node_is_not_recorded(statehouse):
 
     say(graph_of(answer, checkpointer=recording(statehouse)), "Hello", "Again")
     assert list(map(texts_of, recorded(statehouse))) == [["Hello"], ["Again"]]
+
+
+@pytest.mark.parametrize("other_saver", [StatehouseSaver, lambda _: InMemorySaver()])
+def test_a_job_does_not_record_a_customers_own_thread(statehouse, other_saver):
+    customers_bot = bot(other_saver(statehouse))
+
+    def job(state):
+        say(customers_bot, "My card is 4111.", thread="bob")
+
+    say(graph_of(job, checkpointer=recording(statehouse)), "Run the job")
+    assert statehouse.list_keys("t", prefix=RECORDS) == []

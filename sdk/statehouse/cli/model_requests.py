@@ -1,7 +1,7 @@
 """The part of `explain` that shows what a thread's model was given, and why a step failed."""
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
@@ -19,9 +19,17 @@ from statehouse.integrations.langgraph._decoder.requests import (
     has_records,
     nested_steps,
     read_step_record,
+    steps_leading_to,
 )
 
-_EARLIER_STEPS_MAX: Final = 16
+_QUESTION_WIDTH: Final = 200
+
+
+class _Found(NamedTuple):
+    """The records that explain an answer or a failure, each with its step, and any caveat."""
+
+    records: list[tuple[Step, StepRecord]]
+    notice: str = ""
 
 
 class ThreadRequests:
@@ -31,21 +39,22 @@ class ThreadRequests:
         self._settings = settings
         self._page = page
         self._full = full
-        self._steps = list(nested_steps(page.steps))
 
     def print_summary(self) -> None:
-        """Print how the last request differs from the thread, and a failed step's traceback."""
-        record, notice = self._last_calls(with_previous=True)
-        for line in (*filter(None, [notice]), *self._call_lines(record), *self._traceback_lines()):
+        """Print how the last requests differ from the thread, and a failed step's traceback."""
+        found = self._find(with_previous=True)
+        for line in (*filter(None, [found.notice]), *self._call_lines(found)):
+            output.line(line)
+        for line in self._traceback_lines():
             output.line(line)
 
     def print_requests(self) -> None:
         """Print the whole of those requests. Fails if there are none."""
-        record, notice = self._last_calls(with_previous=False)
-        if not record.calls:
-            output.fail(notice or "The thread has no answer of a model at that point.")
-        requests = [call.request() for call in record.calls]
-        for line in filter(None, [notice, _earlier_calls_notice(record)]):
+        records, notice = self._find(with_previous=False)
+        requests = [call.request() for _, record in records for call in record.calls]
+        if not requests:
+            output.fail(notice or "The thread has no recorded request at that point.")
+        for line in filter(None, [notice, *(_earlier_calls_notice(item) for _, item in records)]):
             output.note(line)
         if self._settings.json:
             output.json_document(requests)
@@ -55,39 +64,47 @@ class ThreadRequests:
                 output.line(f"===== call {number} of {len(requests)}: {one_line(request.node)}")
             output.line("\n".join(request.lines()))
 
-    def _last_calls(self, *, with_previous: bool) -> tuple[StepRecord, str]:
-        """Return the record of a failed call or else of the last answer, and any caveat."""
+    def _find(self, *, with_previous: bool) -> _Found:
+        """Return the record of a failed step that called a model, or else of the last answer."""
         failed = self._failed_step()
         if failed and (record := self._read(failed, with_previous=with_previous)).calls:
-            return record, ""
+            return _Found([(failed, record)], self._failure_notice(failed))
         answering = answering_step(self._page)
         if answering is None or not request_summary.has_answer(answering):
             # A graph may keep its answer outside a list of messages.
-            record = self._latest_in_run(len(self._steps), with_previous=with_previous)
-            notice = request_summary.missing_notice(record, thread_has_records=True)
-            return record, notice if record.problem else ""
+            return self._latest_in_run(None, with_previous=with_previous)
         record = self._read(answering, with_previous=with_previous)
         if record.calls:
-            return record, ""
+            return _Found([(answering, record)])
         is_recorded = has_records(self._settings.client, self._page.agent_id)
         notice = request_summary.missing_notice(record, thread_has_records=is_recorded)
         if record.problem or not is_recorded:
-            return record, notice
+            return _Found([], notice)
         # One node may call the model, and a later one turn its result into the answer.
-        end = next(index for index, step in enumerate(self._steps) if step is answering)
-        earlier = self._latest_in_run(end + 1, with_previous=with_previous)
-        if earlier.calls:
-            notice += " This is the latest call that was recorded earlier in its run:"
-        return earlier, notice
+        earlier = self._latest_in_run(answering, with_previous=with_previous)
+        if earlier.records:
+            notice += " These are the latest calls that were recorded earlier in its run:"
+        return _Found(earlier.records, notice)
 
-    def _latest_in_run(self, end: int, *, with_previous: bool) -> StepRecord:
-        for step in self._steps[:end][::-1][:_EARLIER_STEPS_MAX]:
+    def _latest_in_run(self, last: Step | None, *, with_previous: bool) -> _Found:
+        records: list[tuple[Step, StepRecord]] = []
+        for step in reversed(steps_leading_to(self._page, last)):
             record = self._read(step, with_previous=with_previous)
-            if record.calls or record.problem:
-                return record
-            if step.starts_run and step.path == self._page.path:
+            if record.problem:
+                notice = request_summary.missing_notice(record, thread_has_records=True)
+                return _Found(records, notice)
+            if record.calls:
+                records.insert(0, (step, record))
+            if sum(len(item.calls) for _, item in records) >= CALLS_SHOWN:
                 break
-        return StepRecord()
+        return _Found(records)
+
+    def _failure_notice(self, failed: Step) -> str:
+        """Say that the calls are not those of the last answer, which `explain` has just shown."""
+        messages = [item for step in steps_leading_to(self._page, failed) for item in step.messages]
+        questions = [item for item in messages if item.role == "user" and not item.is_internal]
+        after = f", after {one_line(str(questions[0])[:_QUESTION_WIDTH])}" if questions else ""
+        return f"The last run failed{after}. These are the calls of the step that failed:"
 
     def _failed_step(self) -> Step | None:
         """Return the innermost step at which the last run failed, if it did."""
@@ -108,10 +125,13 @@ class ThreadRequests:
             with_previous=with_previous,
         )
 
-    def _call_lines(self, record: StepRecord) -> Iterator[str]:
-        if notice := _earlier_calls_notice(record):
-            yield notice
-        summaries = [request_summary.summary_of(call) for call in record.calls]
+    def _call_lines(self, found: _Found) -> Iterator[str]:
+        summaries = []
+        for step, record in found.records:
+            if notice := _earlier_calls_notice(record):
+                yield notice
+            removed = request_summary.removed_before(nested_steps(self._page.steps), step)
+            summaries += [request_summary.summary_of(call, removed) for call in record.calls]
         for summary in summaries:
             start = "given to " if summary.is_readable else ""
             yield one_line(f"[{summary.node}]  {start}{summary.heading}")

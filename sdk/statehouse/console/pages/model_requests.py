@@ -1,6 +1,7 @@
 """What a step gave to its models: the summary in the step's panel, and each whole request."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from starlette.responses import Response
@@ -12,7 +13,11 @@ from statehouse.conversations import Step
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._decoder import request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, CallSummary
-from statehouse.integrations.langgraph._decoder.requests import has_records, read_step_record
+from statehouse.integrations.langgraph._decoder.requests import (
+    has_records,
+    nested_steps,
+    read_step_record,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +37,10 @@ class RequestsPanel:
     notice: str = ""
 
 
-def read_panel(client: Statehouse, agent_id: str, framework: str, step: Step) -> RequestsPanel:
-    """Read and describe a step's record."""
+def read_panel(
+    client: Statehouse, agent_id: str, framework: str, step: Step, steps: Sequence[Step]
+) -> RequestsPanel:
+    """Read and describe the record of a step, which is one of `steps` or in their subgraphs."""
     is_answer = request_summary.has_answer(step)
     if framework != "langgraph":
         return RequestsPanel(notice=request_summary.MAY_DIFFER if is_answer else "")
@@ -44,7 +51,8 @@ def read_panel(client: Statehouse, agent_id: str, framework: str, step: Step) ->
         notice = request_summary.missing_notice(
             record, thread_has_records=has_records(client, agent_id)
         )
-    calls = tuple(map(request_summary.summary_of, record.calls))
+    removed = request_summary.removed_before(nested_steps(steps), step)
+    calls = tuple(request_summary.summary_of(call, removed) for call in record.calls)
     return RequestsPanel(calls, record.earlier_count, record.traceback, notice)
 
 

@@ -3,15 +3,15 @@
 `explain` and the console show the same lines.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import takewhile, zip_longest
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
 from statehouse._values.formatting import counted
 from statehouse.conversations._formats.content import as_dict, as_text, text_of
-from statehouse.conversations.model import EARLIER, INPUT, UPDATE, Step
+from statehouse.conversations.model import EARLIER, INPUT, UPDATE, Message, Step
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._decoder.requests import (
     ModelRequest,
@@ -22,7 +22,7 @@ from statehouse.integrations.langgraph._decoder.requests import (
 )
 from statehouse.integrations.langgraph._format.requests import WITHHELD
 
-CALLS_SHOWN: Final = 3
+CALLS_SHOWN: Final = 5
 """Of one step. With `durability="exit"`, a step has all calls of its run."""
 TRACEBACK_LINES_SHOWN: Final = 12
 
@@ -83,8 +83,18 @@ def missing_notice(record: StepRecord, *, thread_has_records: bool) -> str:
     return NOT_RECORDED if thread_has_records else NOT_RECORDING
 
 
-def summary_of(call: RecordedCall) -> CallSummary:
-    """Describe a call. This never raises: stored data is untrusted."""
+def removed_before(steps: Iterable[Step], last: Step) -> list[Message]:
+    """Return the messages that some steps took out of the state before one of them, oldest first."""
+    removed: list[Message] = []
+    for step in takewhile(lambda step: step is not last, steps):
+        edited_ids = {message.id for message in step.messages if message.id}
+        if step.path in ("", last.path):
+            removed += [message for message in step.removed if message.id not in edited_ids]
+    return removed
+
+
+def summary_of(call: RecordedCall, removed: Sequence[Message] = ()) -> CallSummary:
+    """Describe a call, given the result of `removed_before`. This never raises."""
     try:
         request = call.request()
     except LostValueError as error:
@@ -94,11 +104,12 @@ def summary_of(call: RecordedCall) -> CallSummary:
         f" {counted(len(request.tools), 'tool')}"
     )
     changes_heading, changes = _changes_since_previous(call, request)
+    removals = list(_removals(removed, request))
     return CallSummary(
         call.node,
         heading,
-        differences=tuple(_differences(call, request, _EXAMPLES_SHOWN)),
-        all_differences=tuple(_differences(call, request, None)),
+        differences=(*_differences(call, request, _EXAMPLES_SHOWN), *removals),
+        all_differences=(*_differences(call, request, None), *removals),
         changes_heading=changes_heading,
         changes=changes,
     )
@@ -125,13 +136,25 @@ def _differences(call: RecordedCall, request: ModelRequest, limit: int | None) -
         if count > len(shown):
             yield Line(kind, f"and {count - len(shown):,} more")
     if "quoted" in call.differences:
-        yield Line("", "(a quoted message was sent only as text inside another one)")
+        yield Line("", "(a quoted message was not sent as such, but another one has its text)")
     if not call.differences.keys() - {"added"}:
-        yield Line("sent", "every message that the thread had then")
+        yield Line("sent", "every message that the graph's state had then")
     for message in request.messages:
         if as_dict(message.get("additional_kwargs")).get("lc_source") == "summarization":
             text = _shortened(" ".join(text_of(message["content"]).split()), 2 * _WIDTH)
             yield Line("summary", f"in place of earlier messages: {text}")
+
+
+def _removals(removed: Sequence[Message], request: ModelRequest) -> Iterator[Line]:
+    """Name what the conversation shows, but what had left the state and so was not compared."""
+    sent = {text_of(message["content"]) for message in request.messages} if removed else set()
+    gone = [message for message in removed if message.text not in sent and not message.is_internal]
+    # What the user said matters most, and the latest removals are the likeliest to be news.
+    examples = [message for message in gone if message.role == "user"] or gone
+    for message in examples[-_EXAMPLES_SHOWN:]:
+        yield Line("removed", _shortened(" ".join(str(message).split()), _WIDTH))
+    if gone:
+        yield Line("", "(earlier steps removed messages from the state; `replay` shows all)")
 
 
 # -- Changes since the node's previous call
@@ -145,25 +168,25 @@ def _changes_since_previous(
     try:
         previous = call.previous.request()
     except LostValueError as error:
-        return f"not compared with this node's previous call, because {error}", ()
+        return f"not compared with this node's last recorded call, because {error}", ()
     changes = (
         *_first_difference("prompt", _prompt(call.previous, previous), _prompt(call, request)),
         *_tool_changes(previous.tools, request.tools),
         *_setting_changes(previous, request),
     )
     if not changes:
-        return "same prompt, tools and settings as in this node's previous call", ()
-    return "changed since this node's previous call:", changes
+        return "same prompt, tools and settings as in this node's last recorded call", ()
+    return "changed since this node's last recorded call:", changes
 
 
 def _prompt(call: RecordedCall, request: ModelRequest) -> list[str]:
-    """Return the lines of the system messages or, if there are none, of the added messages."""
-    prompt = [message for message in request.messages if message.get("type") == "system"]
-    if not prompt:
-        added = {part.head for part in call.parts if part.kind == "added"}
-        prompt = [item for position, item in enumerate(request.messages) if str(position) in added]
-    if not prompt and call.differences is None:
-        prompt = request.messages
+    """Return the lines of what does not come from the thread: the system and added messages."""
+    added = {part.head for part in call.parts if part.kind == "added"}
+    prompt = []
+    for position, message in enumerate(request.messages):
+        is_added = call.differences is None or str(position) in added
+        if is_added or message.get("type") == "system":
+            prompt.append(message)
     return "\n".join(text_of(message["content"]) for message in prompt).splitlines()
 
 

@@ -159,8 +159,8 @@ async def read_requests(
         client: The client.
         thread_id: The thread.
         step: A step from `conversations.read`, also one of a subgraph. Defaults to the step that
-            wrote the thread's last answer. If no answer can be found, as in an encrypted thread,
-            it defaults to the latest step with a record, among the last sixteen.
+            wrote the thread's last answer. If that has no record, or there is no answer, it
+            defaults to the last sixteen steps of the run, up to the answer.
         serde: The saver's serializer, if that is not LangGraph's default, as with encryption.
 
     Returns:
@@ -171,20 +171,36 @@ async def read_requests(
         NotFoundError: No step was given, and there is no such thread.
     """
     agent_id = thread_agent(thread_id)
-    candidates = [step] if step else []
-    if step is None:
-        page = await read_conversation(
-            client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
-        )
-        answering = answering_step(page)
-        candidates = [answering] if answering else list(nested_steps(page.steps))[::-1]
-    for candidate in candidates:
-        record = await read_step_record(client, agent_id, candidate, serde=serde)
+
+    async def requests_of(step: Step) -> list[ModelRequest]:
+        record = await read_step_record(client, agent_id, step, serde=serde)
         if record.problem:
             raise LostValueError(f"the record of that step cannot be read: {record.problem}")
-        if record.calls:
-            return [call.request() for call in record.calls]
-    return []
+        return [call.request() for call in record.calls]
+
+    if step is not None:
+        return await requests_of(step)
+    page = await read_conversation(
+        client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
+    )
+    answering = answering_step(page)
+    requests = await requests_of(answering) if answering else []
+    if not requests:
+        for earlier in steps_leading_to(page, answering):
+            requests += await requests_of(earlier)
+    return requests
+
+
+def steps_leading_to(page: Conversation, last: Step | None) -> list[Step]:
+    """Return the latest steps of one run, up to and including `last`. None means the page's end."""
+    steps: list[Step] = []
+    for step in nested_steps(page.steps):
+        if step.starts_run and step.path == page.path and step.has_input:
+            steps.clear()
+        steps.append(step)
+        if step is last:
+            break
+    return steps[-ANSWER_LOOKBACK_STEPS:]
 
 
 def nested_steps(steps: Iterable[Step]) -> Iterator[Step]:
@@ -265,6 +281,7 @@ class _ChainReader:
     _calls: Calls = field(default_factory=Calls)
     _problems: dict[str, str] = field(default_factory=dict)
     """Why a call cannot be rebuilt, by its id."""
+    _differences: dict[str, dict[str, int] | None] = field(default_factory=dict)
     _records: dict[tuple[str, int], Any] = field(default_factory=dict)
     """The content of each record, or a `Placeholder`, by its step's id and its commit."""
 
@@ -289,6 +306,7 @@ class _ChainReader:
                 continue
             try:
                 self._calls.add(call)
+                self._differences[call["id"]] = _differences(call)
             except LookupError:
                 self._problems[call["id"]] = _BASE_IS_GONE
         self._records[name] = content
@@ -297,6 +315,7 @@ class _ChainReader:
         return loads(kind, data) if self.serde is None else self.serde.loads_typed((kind, data))
 
     async def record_of(self, step: Step, limit: int | None, *, with_previous: bool) -> StepRecord:
+        # The id of a task's step is TASK@COMMIT, and that of any other step is a checkpoint's id.
         content = self._records.get((step.id.partition("@")[0], step.commit_ts))
         if content is None:
             return StepRecord()
@@ -308,7 +327,7 @@ class _ChainReader:
             for stored in stored_calls:
                 call = self._call(stored["id"], as_text(stored["node"]))
                 previous = await self._previous(stored) if with_previous else None
-                calls.append(replace(call, differences=_differences(stored), previous=previous))
+                calls.append(replace(call, previous=previous))
         except MALFORMED_ERRORS:
             return StepRecord(problem=_REASONS["malformed"])
         earlier_count = len(content["calls"]) - len(calls)
@@ -318,7 +337,7 @@ class _ChainReader:
         parts = self._calls.parts.get(call_id)
         if parts is None:
             return RecordedCall(node, problem=self._problems.get(call_id, _REASONS["erased"]))
-        return RecordedCall(node, parts)
+        return RecordedCall(node, parts, differences=self._differences.get(call_id))
 
     async def _previous(self, stored: Mapping[str, Any]) -> RecordedCall | None:
         if "previous" not in stored:

@@ -38,8 +38,9 @@ class _Handler(BaseCallbackHandler):
             call = ModelCall(stored_task(task), _node_name(innermost, metadata))
             try:
                 parts = request_parts(serialized or {}, parameters, metadata, request)
-                if thread := thread_of(innermost, runs.input_names()):
-                    call.differences, examples = compare(thread, request)
+                thread, outer_thread = _threads_of(innermost)
+                if thread or outer_thread:
+                    call.differences, examples = compare(thread, request, outer_thread)
                     parts += examples
                 call.parts = parts
             except Exception as error:  # A message can hold any object.
@@ -48,7 +49,7 @@ class _Handler(BaseCallbackHandler):
 
 
 def _recording_task(innermost: context.GraphTask) -> tuple[context.GraphTask, PendingCalls] | None:
-    """Return the nearest task whose saver records. A subagent may have no saver of its own."""
+    """Return the nearest task that has a saver, if that records. A subagent may have none."""
     for task in (innermost, *innermost.callers):
         # A worker keeps the context of the task that started it, while it serves other customers.
         if not task.is_running:
@@ -56,7 +57,19 @@ def _recording_task(innermost: context.GraphTask) -> tuple[context.GraphTask, Pe
         run = run_of(task)
         if run is not None and run.calls is not None:
             return task, run.calls
+        if task.saver:
+            # That may be a customer's own thread, whose erasure would not reach a record here.
+            return None
     return None
+
+
+def _threads_of(task: context.GraphTask) -> tuple[list[Any], list[Any]]:
+    """Return the messages of a task's graph and, in a subgraph, those of the outermost graph."""
+    callers = [caller for caller in task.callers if caller.thread_id == task.thread_id]
+    own = thread_of(task, runs.input_names(task.id))
+    if not callers:
+        return own, []
+    return own, thread_of(callers[-1], runs.input_names(callers[-1].id))
 
 
 def _node_name(task: context.GraphTask, metadata: Mapping[str, Any]) -> str:

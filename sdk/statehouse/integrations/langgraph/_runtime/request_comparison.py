@@ -4,6 +4,7 @@ This happens when the call is recorded, because a reader could not do it later: 
 `durability="exit"`, or in a subgraph without a checkpointer, that state is never stored.
 """
 
+import json
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from os.path import commonprefix
@@ -92,13 +93,19 @@ def _as_messages(value: Any) -> list[Any]:
 
 
 def compare(
-    thread: Sequence[Any], sent: Sequence[BaseMessage]
+    thread: Sequence[Any], sent: Sequence[BaseMessage], outer_thread: Sequence[Any] = ()
 ) -> tuple[dict[str, int], list[Part]]:
-    """Return how many messages differ, by `DifferenceKind`, and examples of each kind."""
-    unmatched, changed, unsent = _match_by_identity(thread, sent)
-    added, missing = _match_by_content(unmatched, list(map(_Content.of, unsent)))
-    other_texts = [content.text for _, content in added] + [new.text for _, new in changed]
-    quoted, not_sent = _split_quoted(missing, "\n".join(other_texts))
+    """Return how many messages differ, by `DifferenceKind`, and examples of each kind.
+
+    For a call in a subgraph, `outer_thread` has the messages of the outermost graph. A supervisor
+    may give its worker only the last of them, and then the others were not sent either.
+    """
+    added, changed, quoted, not_sent = _differences(thread, sent)
+    inner = set(map(_identity, thread))
+    if outer_only := [item for item in outer_thread if _identity(item) not in inner]:
+        _, outer_changed, outer_quoted, outer_not_sent = _differences(outer_only, sent)
+        changed += outer_changed
+        quoted, not_sent = outer_quoted + quoted, outer_not_sent + not_sent
 
     examples = []
     for position, content in added[:EXAMPLES_MAX]:
@@ -114,6 +121,22 @@ def compare(
     return {kind: count for kind, count in counts if count}, examples
 
 
+def _differences(
+    thread: Sequence[Any], sent: Sequence[BaseMessage]
+) -> tuple[
+    list[tuple[int, _Content]], list[tuple[_Content, _Content]], list[_Content], list[_Content]
+]:
+    """Return the messages that were added, changed, quoted and not sent."""
+    unmatched, changed, unsent = _match_by_identity(thread, sent)
+    added, missing = _match_by_content(unmatched, list(map(_Content.of, unsent)))
+    others = [content for _, content in added] + [new for _, new in changed]
+    return added, changed, *_split_quoted(missing, others, is_whole=len(others) == len(sent))
+
+
+def _identity(message: Any) -> object:
+    return getattr(message, "id", None) or id(message)
+
+
 def _match_by_identity(
     thread: Sequence[Any], sent: Sequence[BaseMessage]
 ) -> tuple[list[tuple[int, _Content]], list[tuple[_Content, _Content]], list[Any]]:
@@ -123,11 +146,11 @@ def _match_by_identity(
         The other sent messages with their positions, the pairs that differ, and the thread's other
         messages.
     """
-    indexes = {getattr(item, "id", None) or id(item): index for index, item in enumerate(thread)}
+    indexes = {_identity(item): index for index, item in enumerate(thread)}
     unsent = dict(enumerate(thread))
     unmatched, changed = [], []
     for position, message in enumerate(sent):
-        stored = unsent.pop(indexes.get(message.id or id(message), -1), None)
+        stored = unsent.pop(indexes.get(_identity(message), -1), None)
         if stored is None:
             unmatched.append((position, _Content.of(message)))
         elif stored is not message:
@@ -162,32 +185,50 @@ def _match_by_content(
     return added[::-1], [content for index, content in enumerate(thread) if index not in paired]
 
 
-def _split_quoted(missing: list[_Content], text: str) -> tuple[list[_Content], list[_Content]]:
-    """Separate the messages that were pasted into a text from those that were not sent at all.
+def _split_quoted(
+    missing: list[_Content], others: list[_Content], *, is_whole: bool
+) -> tuple[list[_Content], list[_Content]]:
+    """Separate the messages that were pasted into others from those that were not sent at all.
 
-    A short one, such as "no", can be in a prompt by chance. So it counts as not sent if there are
-    longer messages, and none of them was pasted.
+    A short one, such as "vegan", can be in a system prompt by chance. So that counts only if a long
+    one was pasted too, or if the request has nothing but system messages (`is_whole` says that
+    `others` is the whole request).
     """
-    found = [_is_quoted(content.text, text) for content in missing]
-    long_found = [
-        is_found
-        for content, is_found in zip(missing, found, strict=True)
+    if not missing:
+        return [], []
+    text = "\n".join(content.text for content in others)
+    is_long_quoted = {
+        index: _is_quoted(content.text, text)
+        for index, content in enumerate(missing)
         if len(content.text) > _SHORT_TEXT_CHARS
-    ]
-    if long_found and not any(long_found):
-        return [], missing
+    }
+    outside_prompt = [content.text for content in others if content.role != "system"]
+    counts_prompt = any(is_long_quoted.values()) or (is_whole and not outside_prompt)
+    text_for_short = text if counts_prompt else "\n".join(outside_prompt)
+
     quoted, not_sent = list[_Content](), list[_Content]()
-    for content, is_found in zip(missing, found, strict=True):
-        (quoted if is_found else not_sent).append(content)
+    for index, content in enumerate(missing):
+        is_quoted = is_long_quoted.get(index)
+        if is_quoted is None:
+            is_quoted = _is_quoted(content.text, text_for_short)
+        (quoted if is_quoted else not_sent).append(content)
     return quoted, not_sent
 
 
 def _is_quoted(message_text: str, text: str) -> bool:
     """Return whether a text has each line of a message. A template may indent or join them."""
     start = message_text[:_PREVIEW_CHARS].strip().partition("\n")[0].strip()
-    if not start or start not in text:  # This settles nearly all messages.
+    if not start or not _has_line(text, start):  # This settles nearly all messages.
         return False
-    return all(line.strip() in text for line in message_text.splitlines())
+    return all(_has_line(text, line.strip()) for line in message_text.splitlines())
+
+
+def _has_line(text: str, line: str) -> bool:
+    """Return whether a text has a line as it is, or with the escapes of JSON."""
+    if line in text:
+        return True
+    escaped = (json.dumps(line, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
+    return "\\" in text and any(form in text for form in escaped)
 
 
 def _examples(kind: str, contents: list[_Content]) -> list[Part]:

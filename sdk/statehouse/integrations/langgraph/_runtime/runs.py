@@ -168,10 +168,10 @@ def current() -> tuple[Run | None, Config]:
     return _runs.get(run_id), config
 
 
-def input_names() -> tuple[str, ...]:
-    """Return the keys of the state that the innermost running task was given."""
+def input_names(task_id: str) -> tuple[str, ...]:
+    """Return the keys of the state that was given to a task which encloses the current code."""
     run, _ = current()
-    tasks = (outer for outer in (run.lineage() if run else ()) if outer.task_id)
+    tasks = (outer for outer in (run.lineage() if run else ()) if outer.task_id == task_id)
     return next((task.input_names for task in tasks), ())
 
 

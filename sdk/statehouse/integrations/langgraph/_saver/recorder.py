@@ -11,6 +11,7 @@ Three rules keep records readable, and harmless:
 import secrets
 import threading
 import traceback
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -82,7 +83,8 @@ class _ThreadRecords:
         chain: The newest chain, with the calls that are known to be committed.
         keys: The keys of that chain, as far as they are known to be committed.
         obsolete: The keys of older chains that are still to be deleted.
-        latest: The latest call of each node, also in older chains.
+        latest: By node and by position in a step, the latest call, also in older chains. A node
+            may call one model to answer, and then another to check that.
         last_number: The highest number that a record of the chain has, or will have.
         commits_in_flight: How many commits with a record have not returned.
     """
@@ -90,7 +92,7 @@ class _ThreadRecords:
     chain: Chain
     keys: set[str] = field(default_factory=set)
     obsolete: set[str] = field(default_factory=set)
-    latest: dict[str, _Latest] = field(default_factory=dict)
+    latest: dict[tuple[str, int], _Latest] = field(default_factory=dict)
     last_number: int = 0
     commits_in_flight: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -115,7 +117,9 @@ class _ThreadRecords:
             # A call may have no request, or build on a concurrent worker's that was not read.
             with suppress(LookupError):
                 self.chain.add(call)
-                self.latest[call["node"]] = _Latest(call["id"], chain, commit_ts)
+                self.latest[call["node"], call.get("position", 0)] = _Latest(
+                    call["id"], chain, commit_ts
+                )
 
     def note_rows(self, codec: Codec, rows: Iterable[StateResult]) -> None:
         """Take in records that were read. Restart the chain if one cannot be decoded."""
@@ -138,21 +142,25 @@ class _ThreadRecords:
         latest = dict(self.latest)
         size_chars_max = chain.size_chars + NEW_CHARS_MAX
         encoded = []
+        counts = Counter[tuple[str, str]]()
         for call in calls:
             stored: dict[str, Any] = {"id": secrets.token_hex(5), "node": call.node}
             encoded.append(stored)
+            if position := counts[call.task.id, call.node]:
+                stored["position"] = position
+            counts[call.task.id, call.node] += 1
             if not call.parts or chain.size_chars + chain.new_chars(call.parts) > size_chars_max:
                 continue
             stored["edits"] = chain.edits(call.node, call.parts)
             if call.differences is not None:
                 stored["differences"] = call.differences
-            if previous := latest.get(call.node):
+            if previous := latest.get((call.node, position)):
                 stored["previous"] = previous.call_id
                 if previous.chain != chain.prefix:
                     stored["previous_in"] = [previous.chain, previous.commit_ts]
             if call is not calls[-1]:
                 chain.add(stored)
-                latest[call.node] = _Latest(stored["id"], chain.prefix, 0)
+                latest[call.node, position] = _Latest(stored["id"], chain.prefix, 0)
         return encoded
 
 
@@ -166,7 +174,8 @@ class Recorder:
     async def start_run(self, client: AsyncStatehouse, codec: Codec, run: FencedRun) -> None:
         """Make a run record, and bring its thread's cached chain up to date.
 
-        Reading at the time of a commit instead would cost a task its group commit.
+        If a task's result had to wait for this read, it would miss the checkpoint's commit that it
+        normally shares, and need one of its own.
         """
         run.calls = PendingCalls()
         thread = run.graph.thread
@@ -226,8 +235,9 @@ async def _catch_up(
     if not last_key:
         return False
     # The scan includes the last known key, which a restore or a rollback may have removed.
+    just_before_last = last_key[:-1]
     start, rows = await client.read(
-        Get(thread, start_key(chain)), Scan(thread, REQUESTS, after=last_key[:-1])
+        Get(thread, start_key(chain)), Scan(thread, REQUESTS, after=just_before_last)
     )
     keys = [row.key for row in rows]
     if not start.exists or last_key not in keys or chain_of(keys[-1]) != chain:
@@ -277,7 +287,7 @@ class CommitRecords:
             self._calls.setdefault(task_id, calls)
 
     def add_checkpoint(self, checkpoint_id: str) -> None:
-        """Take along the calls of the tasks that only this checkpoint stands for."""
+        """Take along the calls of a run with `durability="exit"`, whose tasks have no commits."""
         if calls := self._pending.of_checkpoint(self._graph.ns, checkpoint_id):
             self._calls.setdefault(checkpoint_id, calls)
 
@@ -337,7 +347,8 @@ class CommitRecords:
             is_first = bool(values) and not records.keys
             start = start_key(records.chain.prefix)
             # Another commit in flight may build on the old chain, and must find it at its commit.
-            if records.obsolete and records.commits_in_flight == int(self._is_in_flight):
+            others_in_flight = records.commits_in_flight - (1 if self._is_in_flight else 0)
+            if records.obsolete and not others_in_flight:
                 self._deleted = sorted(records.obsolete)[:DELETES_MAX]
         if is_first:
             tx.write(thread, start, None)
