@@ -84,7 +84,7 @@ def missing_notice(record: StepRecord, *, thread_has_records: bool) -> str:
 
 
 def removed_before(steps: Iterable[Step], last: Step) -> list[Message]:
-    """Return the messages that some steps took out of the state before one of them, oldest first."""
+    """Return the messages that the steps before `last` took out of the state, oldest first."""
     removed: list[Message] = []
     for step in takewhile(lambda step: step is not last, steps):
         edited_ids = {message.id for message in step.messages if message.id}
@@ -136,7 +136,7 @@ def _differences(call: RecordedCall, request: ModelRequest, limit: int | None) -
         if count > len(shown):
             yield Line(kind, f"and {count - len(shown):,} more")
     if "quoted" in call.differences:
-        yield Line("", "(a quoted message was not sent as such, but another one has its text)")
+        yield Line("", "(the request has a quoted message only as text inside another one)")
     if not call.differences.keys() - {"added"}:
         yield Line("sent", "every message that the graph's state had then")
     for message in request.messages:
