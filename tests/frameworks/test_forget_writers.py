@@ -107,6 +107,20 @@ def test_what_staff_wrote_for_the_customer_is_still_proposed(client):
     assert proposals(client) == {"memories/1/note": ("user_id=staff",)}
 
 
+def test_a_note_that_is_filed_under_its_author_is_not_left_in_silence(url, client, capsys):
+    write_in_run(client, "desk", ("patients", "1", "dr-lee"), "marker-1", user_id="dr-lee")
+    assert forget(client, **USER_1).written_by_others == ("patients/1/dr-lee/note",)
+    command = ["--url", url, "--namespace", client.namespace, "forget", "user_id=1"]
+    assert run([*command, *CONFIRMED]) == 0
+    assert "1 memory item(s), such as patients/1/dr-lee/note," in capsys.readouterr().out
+    assert markers_in(client) == [1]
+
+    decided = {"memories": [("patients", "1")], "erase": ["patients/1"], "keep": ["desk"]}
+    assert forget(client, **USER_1, **decided, dry_run=True).written_by_others == ()
+    assert forget(client, **USER_1, **decided).written_by_others == ()
+    assert markers_in(client) == []
+
+
 @pytest.mark.usefixtures("organization")
 def test_a_colleagues_memory_that_the_customer_wrote_too_is_proposed(client):
     write_in_run(client, "t1", ("memories", "1", "2"), "marker-1", user_id="1")

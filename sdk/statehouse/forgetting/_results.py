@@ -54,6 +54,9 @@ class Report(Model):
             a web route. They are no problem, but only a name or `check=` shows whose they are.
         imported_for_others: How many imported memories are taken to be other users', judging only
             by their names and by `check=`.
+        written_by_others: The names of the remaining memories that have the customer's id in their
+            name, but that another user wrote under their own id. They are taken to be that user's,
+            and are no problem. If they are the customer's, pass their namespace in `memories=`.
         recorded_requests: The threads that read an erased memory, and whose recorded model requests
             this call has erased, or would erase. Their conversations stay.
     """
@@ -70,6 +73,7 @@ class Report(Model):
     waiting: tuple[str, ...]
     unlinked: tuple[str, ...] = ()
     imported_for_others: int = 0
+    written_by_others: tuple[str, ...] = ()
     recorded_requests: tuple[str, ...] = ()
 
 
@@ -113,6 +117,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         waiting=report.waiting,
         unlinked=report.unlinked,
         imported_for_others=report.imported_for_others,
+        written_by_others=report.written_by_others,
         recorded_requests=report.requests.threads,
     )
 

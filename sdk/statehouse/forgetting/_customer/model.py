@@ -515,6 +515,8 @@ class Report:
         gaps: What could not be attributed or searched. None of them is empty.
         unlinked: The memories that were written outside any thread, and are not in `items`.
         imported_for_others: How many imported memories are named after other known users.
+        written_by_others: The memories that have the customer's id in their name, and are not in
+            `items` because another customer wrote them under their own id.
         requests: Those of the threads that read the erased or selected memories. Their failures
             are in `items` too.
         check: None if no text was searched.
@@ -528,6 +530,7 @@ class Report:
     gaps: tuple[Gap, ...] = ()
     unlinked: tuple[str, ...] = ()
     imported_for_others: int = 0
+    written_by_others: tuple[str, ...] = ()
     requests: RecordedRequests = field(default_factory=RecordedRequests)
     check: Check | None = None
     waiting: tuple[str, ...] = ()
@@ -591,6 +594,13 @@ class Report:
             sentences.append(
                 f"{self.imported_for_others:,} imported memory item(s) are taken to be other"
                 f" users', judging only by {evidence}."
+            )
+        if self.written_by_others:
+            sentences.append(
+                f"{len(self.written_by_others):,} memory item(s), such as"
+                f" {self.written_by_others[0]}, have this customer's id in their name, but are"
+                " taken to belong to other users, who wrote them under their own id. If they are"
+                " this customer's, name their namespace as the memories to erase."
             )
         return " ".join(sentences)
 
@@ -665,6 +675,7 @@ class Report:
         ]
         document["unlinked"] = list(self.unlinked)
         document["imported_for_others"] = self.imported_for_others
+        document["written_by_others"] = list(self.written_by_others)
         document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)

@@ -80,6 +80,7 @@ class Planner:
         self._items: dict[Address, Item] = {}
         self._unknown: list[str] = []
         self._shared_stores: list[str] = []
+        self._taken_for_others: set[Address] = set()
 
         # The work that is left. An entry leaves its list when it is handled.
         self._new_proposals: list[Item] = []
@@ -122,6 +123,7 @@ class Planner:
             for agent_id in self._shared_stores:
                 self._note_unknown(shared_store_problem(agent_id))
         report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
+        report = replace(report, written_by_others=self._names_taken_for_others())
         if self._request.filter and not report.has_thread:
             return replace(report, may_be_mistyped=await self._may_be_mistyped(now))
         return report
@@ -357,6 +359,8 @@ class Planner:
         others = await self._other_writers(versions)
         is_someone_elses = any(memories.is_named_after(address, user.id) for user in others)
         if is_someone_elses and address.name not in self._request.erase:
+            # It could also be a note about the customer, filed under its author, so it is reported.
+            self._taken_for_others.add(address)
             return
         why = "its name has the customer's id"
         if others:
@@ -540,6 +544,12 @@ class Planner:
             if not (is_part or self._awaits_its_thread(item)):
                 reported.append(item)
         return tuple(reported)
+
+    def _names_taken_for_others(self) -> tuple[str, ...]:
+        """Return the memories that `_propose_by_name` passed over, and that no item covers."""
+        listed = Coverage(item for item in self._items.values() if item.state != "erased")
+        unlisted = [address for address in self._taken_for_others if address not in listed]
+        return tuple(sorted(address.name for address in unlisted))
 
     def _awaits_its_thread(self, item: Item) -> bool:
         """Return whether these are proposed requests of a thread that is itself undecided."""
