@@ -26,6 +26,13 @@ test("the supported versions are the peer dependencies", () => {
   expect(peerDependencies).toMatchObject(SUPPORTED_VERSIONS);
 });
 
+test("the guide upgrades to the supported versions", () => {
+  const guide = readFileSync(join(PACKAGE, "../../docs/integrations/langgraph-js.md"), "utf8");
+  for (const [name, range] of Object.entries(SUPPORTED_VERSIONS)) {
+    expect(guide).toContain(`"${name}@${range}"`);
+  }
+});
+
 test("a release that lacks an export is named in an error", async () => {
   const create = await saverWith("1.0.2", { validateNamespace: undefined });
   expect(create).toThrow("@langchain/langgraph 1.7.5 or later, but 1.0.2 is installed");
