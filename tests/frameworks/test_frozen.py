@@ -34,6 +34,7 @@ from tests.frameworks import conversation_data as data
 from tests.frameworks import frozen_support as support
 from tests.frameworks import frozen_threads as threads
 from tests.frameworks import session_data, upgrade_run
+from tests.frameworks.model_requests_support import RULES, recorded, say, texts_of
 from tests.frameworks.official_databases import Target
 
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
@@ -123,6 +124,20 @@ def test_a_deep_agent_continues_with_its_files(url):
         state = agent.invoke(upgrade_run.TASK, upgrade_run.config_of("ada"))
     assert f"I have written {threads.NOTES} notes." in texts(state)
     assert upgrade_run.contents(state)["files"] == upgrade_run.notes(count)
+
+
+@pytest.mark.parametrize("url", frozen.releases_since("0.11.0"), indirect=True)
+def test_recorded_requests_are_read_and_continued(url, capsys):
+    with Statehouse(url, "requests") as client:
+        assert statehousectl(["--url", url, "--namespace", "requests", "explain", "t"]) == 0
+        say(threads.recording_bot(client, "Sunday"), "And to drink?")
+        requests = recorded(client)
+    assert "not sent  user: I am allergic to peanuts." in capsys.readouterr().out
+    assert list(map(texts_of, requests)) == [
+        [f"It is Monday.\n{RULES}", "I am allergic to peanuts."],
+        [f"It is Friday.\n{RULES}", "Which dessert?"],
+        [f"It is Sunday.\n{RULES}", "And to drink?"],
+    ]
 
 
 def test_chat(url):
