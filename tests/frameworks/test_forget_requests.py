@@ -234,6 +234,32 @@ def test_a_subagent_with_its_own_thread_loses_its_requests(client, ctl):
     assert not holders(client)
 
 
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_subagent_that_is_given_a_memory_loses_its_requests(client, ctl, durability):
+    worker, lead = Bot(client), Bot(client, record_requests=False)
+    worker.reads_cases = lead.reads_cases = False
+    worker.store.put(("cases",), "c1", {"text": EMAIL})
+    worker.say("cyd", thread="bystander")
+
+    def supervise(state, store):
+        worker.retrieved = store.get(("cases",), "c1").value["text"]
+        lead.meanwhile = lambda: worker.say("bob", thread="worker")
+        lead.say("bob", thread="lead")
+
+    builder = StateGraph(MessagesState).add_node(supervise).add_edge(START, "supervise")
+    supervisor = builder.compile(worker.saver, store=worker.store)
+    # An id this long must be shortened to fit into an attribute.
+    supervisor.invoke({"messages": ["Hello"]}, config_of("s" * 256), durability=durability)
+    assert holders(client) == {"worker", "store/cases"}
+    worker.retrieved = ""
+    worker.say("bob", thread="worker")  # This run has no caller.
+
+    ctl("memory", "erase", CASE, "--reason=test")
+    assert not holders(client)
+    assert worker.texts("worker") == ["Hello", "Noted."] * 2
+    assert has_requests(client, "bystander")
+
+
 @pytest.mark.slow
 def test_a_repeat_spares_the_readers_of_a_later_value(client, bot):
     forgetting.forget(client, **ADA, erase=[CASE])

@@ -72,7 +72,7 @@ UNORDERED: Final = "unordered"
 LAYOUT: Final = "statehouse_layout"
 """The version of the integration's layout, if it has had several."""
 RECORDED_REQUESTS: Final = "statehouse_requests"
-"""Is `RECORDED` in a thread that has recorded a request to a model."""
+"""Has `RECORDED` in a thread that has recorded a request to a model. See also `recorded_for`."""
 RECORDED: Final = "recorded"
 """Not "true": the node indexes past attributes by value, and every `forget` looks up that one."""
 
@@ -336,6 +336,11 @@ def framework_in(attributes: Mapping[str, Sequence[str]]) -> str:
 def attribute_value(user_id: str) -> str:
     """Return the form that a user's id has in attributes: itself, unless it must be shortened."""
     return fit_name(user_id, ATTRIBUTE_VALUE_BYTES_MAX)
+
+
+def recorded_for(caller: str) -> str:
+    """Return the value of `RECORDED_REQUESTS` in a thread that `caller` has run as a subagent."""
+    return fit_name(f"for {caller}", ATTRIBUTE_VALUE_BYTES_MAX)
 
 
 def user_attributes(attributes: Mapping[str, Sequence[str]]) -> list[str]:

@@ -2,7 +2,8 @@
 
 A prompt copies what its step has read. If Ada's address was in a shared memory, it is also in the
 recorded requests of Bob's thread, although Bob's conversation never had it. A thread's records
-build on each other, so all of them go, also in its forks. The conversations stay.
+build on each other, so all of them go, also in its forks and in the threads of its subagents. The
+conversations stay.
 
 The memory is erased first, so that no thread can read it afterwards. Who read it stays in the
 history, and so a repeat finds the same threads.
@@ -16,11 +17,12 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse
-from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS
+from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS, recorded_for
 from statehouse.errors import NotFoundError, StatehouseError
 from statehouse.forgetting._customer.model import Address, ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
+from statehouse.limits import ATTRIBUTES_MAX
 
 _ALSO_MAX: Final = 1024
 """How many further versions the node accepts in one scan for readers."""
@@ -70,6 +72,7 @@ async def find(
             progress(f"Examining {address.name}")
             versions += await _versions_at(client, address, only_erased=only_erased)
     readers = await _readers(client, versions, progress)
+    readers |= await _subagents_of(client, readers)
 
     with_records: set[str] = set()
     is_incomplete = False
@@ -169,6 +172,19 @@ async def _readers(
                     if operation.namespace == client.namespace:
                         readers.add(operation.agent_id)
     return readers
+
+
+async def _subagents_of(client: AsyncStatehouse, callers: Iterable[str]) -> set[str]:
+    """Return the threads that recorded requests while one of some threads ran them as a subagent.
+
+    A supervisor may put what it has read into a subagent's prompt, which then reads nothing itself.
+    """
+    values = [recorded_for(caller) for caller in sorted(callers)]
+    subagents: set[str] = set()
+    for start in range(0, len(values), ATTRIBUTES_MAX):
+        where = {RECORDED_REQUESTS: values[start : start + ATTRIBUTES_MAX]}
+        subagents.update(each.agent_id for each in await client.tooling.attribute_history(where))
+    return subagents
 
 
 def _scans(versions: list[_Versions]) -> Iterator[tuple[_Versions, list[tuple[str, str, int]]]]:

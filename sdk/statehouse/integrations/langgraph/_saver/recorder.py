@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._bridge import run_blocking
 from statehouse._values.cache import Cache
-from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS
+from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS, recorded_for
 from statehouse.errors import (
     InvalidRequestError,
     PermissionDeniedError,
@@ -28,6 +28,7 @@ from statehouse.errors import (
     StorageFullError,
     TransactionAbortedError,
 )
+from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.layout import REQUESTS, GraphKeys, unpack_records
 from statehouse.integrations.langgraph._format.requests import (
     STEP,
@@ -265,12 +266,14 @@ class CommitRecords:
         codec: Codec,
         graph: GraphKeys,
         pending: PendingCalls,
+        callers: Sequence[Fence],
     ) -> None:
         self._recorder = recorder
         self._client = client
         self._codec = codec
         self._graph = graph
         self._pending = pending
+        self._callers = callers
         self._thread_records: _ThreadRecords | None = None
         self._calls: dict[str, list[ModelCall]] = {}
         """By the id of each task or checkpoint, as are the next two."""
@@ -359,8 +362,13 @@ class CommitRecords:
         # This tells `forget` to look for records. Each run sets it again, so that retention keeps
         # it as long as the run's reads, even if the application replaces the attributes.
         if values and not self._pending.is_thread_marked:
-            marker = {RECORDED_REQUESTS: RECORDED}
+            marker = {RECORDED_REQUESTS: self._marker_values()}
             tx.update_attributes(thread, set=marker, sort_key=_OLDEST_SORT_KEY)
+
+    def _marker_values(self) -> list[str]:
+        """A subagent names its outermost caller, which has the reads of all the runs inside it."""
+        callers = [each for each in self._callers if each.namespace == self._client.namespace]
+        return [RECORDED, recorded_for(callers[-1].agent_id)] if callers else [RECORDED]
 
     def _new_record(self, records: _ThreadRecords, step_id: str) -> _Record | None:
         if records.chain.is_full and not any(self._records.values()):

@@ -7,6 +7,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
+    RECORDED,
     RECORDED_REQUESTS,
     STATUS,
     UNORDERED,
@@ -128,7 +129,7 @@ async def _attributes(
         own[STATUS] = [status]
     sort_key = max(map(sort_key_of, filter(None, times)), default=None)
     if RECORDED_REQUESTS in attributes:  # Deleted records are still in the history.
-        own[RECORDED_REQUESTS] = attributes[RECORDED_REQUESTS]
+        own[RECORDED_REQUESTS] = [RECORDED]
     # Users that came from the state are not in the checkpoints' metadata, so they always stay.
     if USER_FIELD in attributes:
         own[USER_FIELD] = attributes[USER_FIELD]

@@ -403,7 +403,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         """Return what collects the records for one commit, if its run records requests."""
         if self._recorder is None or run is None or run.calls is None:
             return None
-        return CommitRecords(self._recorder, client, self._codec, graph, run.calls)
+        return CommitRecords(self._recorder, client, self._codec, graph, run.calls, run.callers)
 
     def _discard_outdated_state(self, graph: GraphKeys, error: ConflictError) -> None:
         # A task's interrupt often overtakes its checkpoint. That changes no chunk, and without the
