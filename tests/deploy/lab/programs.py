@@ -29,8 +29,10 @@ _HOST_PACKAGES = (
     *("docker.io", "docker-cli", "docker-compose", "docker-buildx"),
     *("containerd", "containernetworking-plugins"),
 )
+# The caller's temporary directory does not exist in a new root, where mktemp would then fail.
+_WITHOUT_TMPDIR = ("env", "--unset=TMPDIR")
 # Whatever a package's scripts mount or start ends with these namespaces.
-_ISOLATED = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
+_ISOLATED = (*_WITHOUT_TMPDIR, "unshare", "--mount", "--pid", "--fork", "--kill-child")
 
 
 def install() -> None:
@@ -76,7 +78,7 @@ def _install_debian(release: str, root: Path, *packages: str) -> None:
 
 def _install_host() -> None:
     _install_debian("trixie", HOST_ROOT, *_HOST_PACKAGES)
-    systemctl = ("chroot", str(HOST_ROOT), "/usr/bin/systemctl", "--root=/")
+    systemctl = (*_WITHOUT_TMPDIR, "chroot", str(HOST_ROOT), "/usr/bin/systemctl", "--root=/")
     # These would act on the kernel or the disk, which the hosts share with this machine.
     kernel_units = [f"systemd-{name}" for name in ("binfmt", "modules-load", "pstore", "sysctl")]
     command(*systemctl, "mask", *kernel_units, "fstrim.timer")
@@ -89,7 +91,9 @@ def _install_host() -> None:
 def _install_base_image() -> None:
     _install_debian("bookworm", BASE_IMAGE, "python3-venv", "ca-certificates", "netbase")
     # The real image has `python` and `pip` in /usr/local/bin too.
-    command("chroot", str(BASE_IMAGE), "/usr/bin/python3", "-m", "venv", "/usr/local")
+    command(
+        *_WITHOUT_TMPDIR, "chroot", str(BASE_IMAGE), "/usr/bin/python3", "-m", "venv", "/usr/local"
+    )
 
 
 def _download_wheels() -> None:
