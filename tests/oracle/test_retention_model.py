@@ -1,7 +1,7 @@
 """Compares histories with retention rules to the same histories without them.
 
-Every read returns the correct result or reports that it was trimmed, and it is never trimmed while
-a rule, a label or a fork needs it.
+Every read returns the correct result or reports that it was trimmed. It is never trimmed while a
+rule, a label, a fork or a cursor needs it, which retention_model.py derives from the documentation.
 """
 
 from random import Random
@@ -15,16 +15,24 @@ from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Removal, Rule
 
 from tests.helpers.chain import check_chain
+from tests.helpers.selection import slow
 from tests.oracle.memory_store import EngineView, MemoryStore
+from tests.oracle.retention_model import HOUR_US, Limits, Pin, RetentionModel
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 
-pytestmark = pytest.mark.slow
-
 MINUTE_US = 60 * 1_000_000
-HOUR_US = 60 * MINUTE_US
 KEYS = ["a", "b", "hb/1"]
 TRIMMED = "trimmed"
+SCOPES = [(agents, keys) for agents in ("", "x", "f") for keys in ("", "h", "hb/")]
+LIMITS = [
+    Limits(),
+    Limits(versions=1),
+    Limits(versions=2),
+    Limits(versions=4),
+    Limits(max_age_us=3 * HOUR_US),
+    Limits(versions=2, max_age_us=6 * HOUR_US),
+]
 
 
 class StorePair:
@@ -39,6 +47,7 @@ class StorePair:
         self.cursors = {}
         self.times = [0]
         self.entries = []
+        self.model = RetentionModel()
 
     def commit(self, *operations):
         entry = entry_body(self.writer.submit(*operations), at_us=self.now_us)
@@ -56,14 +65,7 @@ class StorePair:
             self.now_us += self.random.choice([1, 10, 50]) * MINUTE_US
         roll = draw()
         if roll < 0.6 or not last:
-            keys = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
-            value = str(self.random.randrange(10**6)).encode()
-            self.commit(
-                *[
-                    write(key, value, agent=agent) if draw() < 0.85 else delete(key, agent=agent)
-                    for key in keys
-                ]
-            )
+            self.write(agent)
         elif roll < 0.7:
             self.label(agent, self.random.choice(["l", "m"]), self.random.randrange(last + 1))
         elif roll < 0.74 and len(self.agents) < 6:
@@ -77,9 +79,30 @@ class StorePair:
         elif roll < 0.85:
             scope = self.random.choice(["", "x"]), self.random.choice(["", "hb/"])
             retention = self.random.choice([(1, 0), (2, 0), (0, 3 * HOUR_US), (0, 0)])
-            self.commit(system_operation(Rule(*scope, *retention)))
+            self.set_rule(scope, Limits(*retention))
         else:
             self.trim()
+
+    def write(self, agent):
+        keys = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
+        value = str(self.random.randrange(10**6)).encode()
+        operations = []
+        for key in keys:
+            is_write = self.random.random() < 0.85
+            operations.append(
+                write(key, value, agent=agent) if is_write else delete(key, agent=agent)
+            )
+        commit_ts = self.commit(*operations)
+        for key in keys:
+            self.model.write(agent, key, commit_ts, self.now_us)
+
+    def set_rule(self, scope, kept):
+        self.commit(system_operation(Rule(*scope, kept.versions, kept.max_age_us)))
+        self.model.rules[scope] = kept
+
+    def delete_rule(self, scope):
+        self.commit(system_operation(Rule(*scope, deleted=True)))
+        del self.model.rules[scope]
 
     def label(self, agent, name, point):
         with self.untrimmed.view() as view:
@@ -90,9 +113,12 @@ class StorePair:
             return
         if self.is_allowed(system_operation(Label(name, point), agent=agent)):
             self.commit(system_operation(Label(name, point), agent=agent))
+            # Point 0 deletes the label, and refers to no version.
+            self.model.labels[agent][name] = Pin(agent, point)
 
     def set_cursor(self, name, agent, through):
         self.commit(system_operation(Cursor(name, through, agent_id=agent)))
+        self.model.cursors[name] = agent, through
         scope = "default", agent, through + 1
         with self.store.view() as view:
             # A cursor may point at trimmed history; nothing further may be trimmed.
@@ -107,6 +133,7 @@ class StorePair:
             fork = system_operation(Fork(agent, point), agent=fork_name)
             if self.is_allowed(fork) and self.commit(fork):
                 self.agents.append(fork_name)
+                self.model.forks[fork_name] = Pin(agent, point)
 
     def is_allowed(self, operation):
         """Whether the store accepts a system record; it may reject only trimmed points.
@@ -137,7 +164,8 @@ class StorePair:
         with self.untrimmed.view() as view:
             if not agent_exists(view, agent):
                 return
-        self.commit(system_operation(Removal(), agent=agent))
+        commit_ts = self.commit(system_operation(Removal(), agent=agent))
+        self.model.remove(agent, commit_ts, self.now_us)
 
     def erase(self, agent):
         before = self.random.choice([0, 0, self.random.randrange(len(self.times))])
@@ -146,11 +174,13 @@ class StorePair:
             if not view.has_agent("default", agent):
                 return
         self.commit(system_operation(Erasure(**scope, before=before), agent=agent))
+        self.model.erase(agent, scope.get("key"), before)
         while self.store.store.head.erasures or self.untrimmed.store.head.erasures:
             self.apply(entry_body(at_us=self.now_us, erases=True))
             self.untrimmed.apply(entry_body(at_us=self.now_us, erases=True))
 
     def trim(self, steps=None):
+        self.model.trim(self.now_us)
         for _ in range(steps or self.random.randrange(1, 20)):
             self.apply(entry_body(at_us=self.now_us, trims=True))
             self.untrimmed.apply(entry_body(at_us=self.now_us))
@@ -168,6 +198,14 @@ class StorePair:
             for agent in self.agents:
                 self.check_agent(agent, view, reference)
             self.check_events(view, reference)
+        self.check_kept_versions()
+
+    def check_kept_versions(self):
+        """Nothing is trimmed that the documentation promises to keep."""
+        with self.store.view() as view, self.untrimmed.view() as reference:
+            for version in self.model.kept_versions():
+                place = version.agent, version.key, version.commit_ts
+                assert read(view, *place) == read(reference, *place), (version, self.model.rules)
 
     def check_agent(self, agent, view, reference):
         last = view.commit_ts
@@ -293,19 +331,37 @@ def run(seed, store, untrimmed, steps):
     return store.store.head.trimmed
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
+def test_overlapping_rules_keep_what_the_documentation_promises(seed, tmp_path):
+    pair = StorePair(seed, InMemory(tmp_path), InMemory(tmp_path))
+    pair.set_rule(("", ""), Limits(versions=1))
+    for scope in pair.random.sample(SCOPES[1:], 4):
+        pair.set_rule(scope, pair.random.choice(LIMITS))
+    for _ in range(5):
+        for _ in range(20):
+            pair.step()
+        pair.now_us += pair.random.choice([40, 90, 200]) * MINUTE_US
+        pair.commit(write("end", agent="end"))
+        pair.trim()
+        pair.check_kept_versions()
+        if pair.random.random() < 0.3:
+            pair.delete_rule(pair.random.choice(sorted(pair.model.rules)))
+    assert pair.store.store.head.trimmed
+
+
+@pytest.mark.parametrize("seed", [0, *slow(range(1, 12))])
 def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 9)
     monkeypatch.setattr(limits, "TRIMMED_PINS_MAX", 1 + seed % 4)
     run(seed, InMemory(tmp_path), InMemory(tmp_path), 100)
 
 
-@pytest.mark.parametrize("seed", range(8, 13))
+@pytest.mark.parametrize("seed", [8, *slow(range(9, 13))])
 def test_freeing_the_keys_of_removed_agents_changes_no_read(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 5)
     monkeypatch.setattr(limits, "TRIMMED_PINS_MAX", 1 + seed % 2)
     pair = StorePair(seed, InMemory(tmp_path), InMemory(tmp_path))
-    pair.commit(system_operation(Rule("", "", 1, 0)))
+    pair.set_rule(("", ""), Limits(versions=1))
     for _ in range(4):
         for _ in range(12):
             pair.step()
@@ -321,6 +377,7 @@ def test_freeing_the_keys_of_removed_agents_changes_no_read(seed, tmp_path, monk
     pair.check_rows()
 
 
+@pytest.mark.slow
 def test_on_rocksdb(tmp_path):
     (tmp_path / "whole").mkdir()
     store, untrimmed = OnRocksDB(tmp_path), OnRocksDB(tmp_path / "whole")
