@@ -7,9 +7,10 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.model import Link, Observation, Provenance
 from statehouse_server.rpc import handlers
 from statehouse_server.rpc.auth.authorization import Caller
-from statehouse_server.rpc.auth.filtering import redact
+from statehouse_server.rpc.auth.filtering import readable_provenance, redact
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services.activity import RecentActivity
@@ -223,3 +224,22 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
             assert verified_agents == ["a"]
 
     run(scenario)
+
+
+def test_an_explained_commit_hides_its_reads_of_other_agents():
+    rows = [{"namespace": "ns", "agent_id": agent, "commit_ts": 7} for agent in ("a", "secret")]
+    commit = history_pb2.ExplainedCommit(reads=rows, ranges=rows)
+    redact(commit, RestrictedCaller())
+    for redacted in (commit.reads, commit.ranges):
+        assert [(row.agent_id, row.commit_ts) for row in redacted] == [("a", 7), ("hidden", 7)]
+
+
+def test_a_writer_cannot_claim_to_have_read_an_unreadable_agent():
+    own, secret = (Observation("ns", agent, "k", 1, 1) for agent in ("a", "secret"))
+    own_link, secret_link = (Link("ns", agent, "") for agent in ("a", "secret"))
+    for claimed, stored in [
+        (Provenance((own, secret), (secret_link,)), Provenance((own,))),
+        (Provenance((secret,), (own_link, secret_link)), Provenance((), (own_link,))),
+        (Provenance((secret,), (secret_link,)), None),
+    ]:
+        assert readable_provenance(claimed, RestrictedCaller()) == stored

@@ -39,3 +39,16 @@ def test_only_a_delta_channel_keeps_its_replaced_versions(tmp_path, reader):
         assert view.get("default", reader, DELTA, at=first_ts).value == b"1"
         with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", reader, PLAIN, at=first_ts)
+
+
+def test_the_latest_checkpoint_keeps_the_values_that_an_older_branch_has_replaced(tmp_path):
+    history = History(InMemory(tmp_path))
+    history.commit(system_operation(Rule("", "", versions=1)))
+    # The latest checkpoint has the highest id, and need not be the last one that was written.
+    first_ts, latest_ts, branch_ts, _ = (put_checkpoint(history, number) for number in (1, 9, 2, 3))
+    history.trim()
+    with history.view() as view:
+        assert view.get("default", "a", PLAIN, at=latest_ts).value == b"9"
+        for at in (first_ts, branch_ts):
+            with pytest.raises(RequestError, match="no longer kept"):
+                view.get("default", "a", PLAIN, at=at)
