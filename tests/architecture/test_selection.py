@@ -15,6 +15,14 @@ def test_every_core_path_exists(pytestconfig):
     assert [path for path in pytestconfig.getini("testpaths") if not any(ROOT.glob(path))] == []
 
 
+def test_the_core_tests_of_frameworks_import_without_the_other_frameworks(pytestconfig):
+    """The short CI set runs them only in the environment of scripts/conformance."""
+    paths = [path for path in pytestconfig.getini("testpaths") if "/frameworks/" in path]
+    assert paths
+    imports = [f"import {path.removesuffix('.py').replace('/', '.')}" for path in paths]
+    subprocess.run([sys.executable, "-c", "\n".join(imports)], cwd=ROOT, check=True)
+
+
 def test_every_embedded_file_exists():
     assert [path for path in EMBEDDED_FILES if not path.exists()] == []
 

@@ -21,7 +21,6 @@ from click.testing import CliRunner
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.store.sqlite import SqliteStore
 from starlette.requests import Request as HttpRequest
 from statehouse._calls import erasure, text_search
 from statehouse.cli.main import run
@@ -130,6 +129,7 @@ def acceptances_in(client):
     return [reason for reason in reasons if "accepted" in reason]
 
 
+@pytest.mark.extended
 def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
     secret, other = random_letters(48).upper(), token_hex(24)
 
@@ -205,6 +205,7 @@ def test_nothing_is_erased_after_a_typo_or_without_confirmation(ctl, client):
     assert client.list_keys("store/memories") == ["u1/:note"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("conditions", ["userid=u1", "user_id=u7", "user_id=u1 plan=fre"])
 def test_named_memories_and_a_clean_check_do_not_hide_a_mistyped_filter(ctl, client, conditions):
     talk(client, "t", {"user_id": "u1", "plan": "free"})
@@ -237,6 +238,7 @@ def test_a_proposal_says_that_other_threads_wrote_the_memory_too(client):
     }
 
 
+@pytest.mark.slow
 def test_a_forgotten_threads_id_works_after_a_restart(tmp_path):
     with LocalCluster(tmp_path / "node", nodes=1) as cluster, cluster.client() as client:
         chat(client, "t", "u1", "before")
@@ -322,6 +324,29 @@ def test_a_terminal_asks_about_each_proposal(ctl, client, monkeypatch):
     assert client.list_keys("store/tips") == [":tip"]
 
 
+def test_a_declined_confirmation_erases_nothing(ctl, client, monkeypatch):
+    chat(client, "t", "u1", elsewhere="tip")
+    before = history_of(client)
+    terminal = io.StringIO("y\nn\n")  # Yes to the proposed memory, but no to the erasure.
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    assert "Erase permanently?" in ctl(*BOTH, "--reason=request", code=130)
+    assert history_of(client) == before
+
+
+def test_deleted_threads_are_erased_and_those_of_similar_ids_are_not(client):
+    users = ["u1", "u10", "U1", "xu1"]
+    for user in users:
+        chat(client, f"t-{user}", user, f"secret of {user}.")
+        StatehouseSaver(client).delete_thread(f"t-{user}")
+    assert names(forget_now(client), "erased") == ["memories/u1", "t-u1"]
+    for user in users:
+        pages = client.find_text(f"secret of {user}.", history=True)
+        places = {match.agent_id for page in pages for match in page.matches}
+        assert (f"t-{user}" in places) == (user != "u1")
+    assert client.list_keys("store/memories") == ["U1/:note", "u10/:note", "xu1/:note"]
+
+
 def test_only_the_user_matches_past_values(ctl, client):
     for name, plans in (("upgraded", ["free", "pro"]), ("free", ["free"]), ("deleted", ["free"])):
         for plan in plans:
@@ -383,6 +408,7 @@ def test_deleted_threads_are_found_by_a_long_id(client, name):
     assert names(plan, "selected", "proposed") == ["chat/mine", "mine" * 100]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("user", ["ada", "a" * 400])
 def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
     def attributes(labels):
@@ -507,6 +533,7 @@ def test_the_check_lists_where_a_text_remains_and_stores_it_nowhere(ctl, client)
     assert {event.metadata.run_id for event in erasures} == {U1.run_id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encode", [bytes, hexlify])
 def test_a_check_that_meets_encrypted_threads_names_them_until_they_are_accepted(
     ctl, client, encode
@@ -571,6 +598,7 @@ def test_an_acceptance_is_not_recorded_if_nothing_was_erased(ctl, client):
     assert acceptances_in(client) == []
 
 
+@pytest.mark.extended
 def test_a_terminal_asks_about_what_the_check_found_and_about_each_gap(ctl, client, monkeypatch):
     talk(client, "t", {"user_id": "u1"})
     talk(client, "anonymous", {})
@@ -600,6 +628,7 @@ def test_memories_whose_thread_was_erased_are_counted(ctl, client):
     assert gaps_in(ctl(*command, "--memories=tips/expired")) == {}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("remove", [True, False])
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 def test_a_new_thread_with_the_same_id_does_not_restore_a_lost_link(client, remove, durability):
@@ -625,6 +654,7 @@ def test_a_deleted_thread_without_a_user_is_counted_after_its_id_is_reused(ctl, 
     assert gaps_in(ctl("user_id=u1", *JSON, code=1)) == {"no-user": ["reused"]}
 
 
+@pytest.mark.extended
 def test_memories_of_scripts_are_reported_as_not_attributed(ctl, client):
     talk(client, "t", {"user_id": "u1"})
     for namespace in (("cases",), ("memories", "u1")):
@@ -633,7 +663,10 @@ def test_memories_of_scripts_are_reported_as_not_attributed(ctl, client):
     assert "1 memory item(s) were written outside any thread" in ctl(*BOTH, *CONFIRMED)
 
 
+@pytest.mark.all_frameworks
 def test_imported_memories_are_counted(ctl, client, url, tmp_path):
+    from langgraph.store.sqlite import SqliteStore
+
     source = str(tmp_path / "store.db")
     with SqliteStore.from_conn_string(source) as official:
         official.setup()
@@ -669,6 +702,7 @@ def searched(client, monkeypatch):
     return counts
 
 
+@pytest.mark.extended
 def test_history_is_searched_only_for_a_check_and_only_once(ctl, client, searched, monkeypatch):
     chat(client, "t", "u1", EMAIL)
     ctl(*BOTH, "--dry-run")
@@ -682,6 +716,7 @@ def test_history_is_searched_only_for_a_check_and_only_once(ctl, client, searche
     assert 1000 < sum(searched) < 1500
 
 
+@pytest.mark.extended
 async def test_the_consoles_previews_share_a_search(url, client, searched):
     request = Request(U1.filter, checks=(EMAIL,))
     async with AsyncStatehouse(url, namespace=client.namespace) as connected:
@@ -692,6 +727,7 @@ async def test_the_consoles_previews_share_a_search(url, client, searched):
     assert 1000 < sum(searched) < 1500
 
 
+@pytest.mark.slow
 def test_the_console_finds_what_was_written_since_its_preview(url, client):
     chat(client, "t", "u1", EMAIL)
     client.put("before", "key", EMAIL)
@@ -736,6 +772,7 @@ def test_a_check_may_have_numbers():
     Request(U1.filter, checks=("128", "7 Elm Road", "Hauptstr. 12", "Tel: 555-0199", "12:30"))
 
 
+@pytest.mark.extended
 def test_what_the_check_finds_is_proposed_and_erased_by_the_same_command(ctl, client):
     talk(client, "t", {"user_id": "u1"})
     chat(client, "imported", "x", EMAIL, elsewhere="tip", is_named=False)
@@ -764,6 +801,7 @@ def test_what_the_check_finds_is_proposed_and_erased_by_the_same_command(ctl, cl
     assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 2)
 
 
+@pytest.mark.extended
 def test_the_transcript_of_the_erasure_page(ctl, client):
     chat(client, "ticket-1", "u217", EMAIL)
     Chat("old-7", client).append({"role": "user", "content": EMAIL})
@@ -778,6 +816,7 @@ def test_the_transcript_of_the_erasure_page(ctl, client):
         assert ctl(*shlex.split(command), code=code).strip() == expected.strip()
 
 
+@pytest.mark.extended
 def test_other_customers_data_costs_no_calls(client, monkeypatch):
     calls = []
 
@@ -954,6 +993,7 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
         assert (await preview(client, U1, NOW, ignore)).gaps == ()
 
 
+@pytest.mark.extended
 def test_the_console_previews_erases_and_reports(url, client):
     user = "<script>u/1"
     chat(client, "<b>mine", user, EMAIL, elsewhere="<i>tip")
@@ -994,6 +1034,7 @@ def test_the_console_previews_erases_and_reports(url, client):
     assert len(client.list_keys("store/memories")) == 1
 
 
+@pytest.mark.slow
 def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
     talk(client, "t", {"user_id": "u1"})
     talk(client, "<b>anonymous", {})
@@ -1022,6 +1063,7 @@ def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
     assert (threads_in(client), len(acceptances_in(client))) == (["<b>anonymous"], 2)
 
 
+@pytest.mark.slow
 def test_a_read_only_console_neither_offers_nor_makes_changes(url, client):
     for text in ("first", "second"):
         chat(client, "t", "u1", text)

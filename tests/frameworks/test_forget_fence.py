@@ -17,7 +17,6 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
-from langmem import create_memory_store_manager
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import memory_managers
@@ -28,10 +27,13 @@ from statehouse import Statehouse, ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
 from tests.helpers import markdown
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.selection import extended
 from tests.helpers.served_node import serving
 from tests.helpers.waiting import eventually
 
 DURABILITIES = ["sync", "async", "exit"]
+# For the tests with many cases, which the core tests run with LangGraph's default only.
+SAMPLED_DURABILITIES = ["async", *extended(["sync", "exit"])]
 SECRET = "ada@example.com"
 REMOVALS = {
     "forget": lambda client, name: client.erase(name, everything=True, remove=True, timeout=0),
@@ -102,7 +104,7 @@ class Bot:
         return [event.to_dict() for event in events]
 
 
-@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("durability", SAMPLED_DURABILITIES)
 @pytest.mark.parametrize(
     ("channel", "how", "shape", "is_async"),
     [
@@ -135,7 +137,7 @@ def test_the_first_run_of_a_thread_is_fenced(client, how):
     assert bot.later_commits() == []
 
 
-@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("durability", SAMPLED_DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", 7])
 def test_a_new_conversation_does_not_let_the_old_run_back_in(client, durability, thread_id):
     bot = Bot(client, thread_id=thread_id)
@@ -154,7 +156,7 @@ def test_a_new_conversation_does_not_let_the_old_run_back_in(client, durability,
     assert [match for page in pages for match in page.matches] == []
 
 
-@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("durability", SAMPLED_DURABILITIES)
 @pytest.mark.parametrize("action", ["prune", "erasing prune", "copy", "other thread"])
 def test_other_operations_do_not_stop_a_run(client, durability, action):
     bot = Bot(client)
@@ -171,6 +173,7 @@ def test_other_operations_do_not_stop_a_run(client, durability, action):
     assert bot.texts() == ["Hello", "You said Hello", "More", "You said Hello"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", 7])
 def test_the_fence_costs_a_turn_no_read_and_no_retry(client, monkeypatch, durability, thread_id):
@@ -318,6 +321,7 @@ def test_a_worker_that_a_forgotten_customers_node_started_serves_the_others(clie
     assert [item.namespace for item in bot.store.search(("notes",))] == [("notes", "u12")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("erases", [False, True])
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, durability, erases):
@@ -427,7 +431,10 @@ class Extractor(BaseChatModel):
 
 @pytest.mark.parametrize("when", ["while it is queued", "during the model call", "and begun anew"])
 @pytest.mark.parametrize("how", REMOVALS)
+@pytest.mark.all_frameworks
 def test_a_langmem_job_is_stopped_if_its_thread_is_erased_but_not_if_deleted(client, how, when):
+    from langmem import create_memory_store_manager
+
     bot, model = Bot(client), Extractor()
     state = bot.say(SECRET)
     if when == "while it is queued":
@@ -441,7 +448,10 @@ def test_a_langmem_job_is_stopped_if_its_thread_is_erased_but_not_if_deleted(cli
     assert len(bot.store.search(("facts",))) == (1 if how == "delete" else 0)
 
 
+@pytest.mark.all_frameworks
 def test_an_unknown_langmem_gets_one_warning_whose_advice_works(client, monkeypatch, caplog):
+    from langmem import create_memory_store_manager
+
     bot = Bot(client)
     manager = create_memory_store_manager(Extractor(), namespace=("facts",), store=bot.store)
     monkeypatch.setattr(type(manager), "invoke", type(manager).invoke.__wrapped__)
@@ -468,6 +478,7 @@ def test_an_extraction_after_the_turn_is_fenced_from_its_first_read(client):
     assert bot.later_commits() == []
 
 
+@pytest.mark.extended
 def test_a_store_or_saver_that_may_not_read_the_other_writes_and_warns(tmp_path, caplog):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         cluster.create_user("ada", Grant.on("default/store/*", "read", "write"))

@@ -52,6 +52,7 @@ def test_the_namespace_of_an_organization_is_only_proposed(client, colleague):
     assert markers_in(client) == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("organization")
 @pytest.mark.slow
 def test_the_command_and_the_console_say_who_wrote_there(url, client, capsys):
@@ -142,6 +143,7 @@ def test_the_thread_decides_if_the_run_named_no_user(client):
     assert proposals(client, memories=[("memories", "1")]) == {"memories/1": ("user_id=2",)}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("organization")
 def test_a_forgotten_colleague_vetoes_nothing(client):
     forget(client, metadata={"user_id": "2"}, memories=[("memories", "1", "2")], reason="request")
@@ -149,6 +151,7 @@ def test_a_forgotten_colleague_vetoes_nothing(client):
     assert markers_in(client) == []
 
 
+@pytest.mark.extended
 def test_another_value_of_the_filters_name_is_another_customer(client):
     for account, user in (("1", "ada"), ("2", "bob")):
         namespace, text = ("memories", "1", account), f"marker-{account}"

@@ -229,6 +229,7 @@ def test_a_thread_with_a_long_copy_is_deleted(statehouse, eraser):
     assert statehouse.list_agents() == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_copy")
 @pytest.mark.parametrize("command", ["erase t --all --forks", "forget user_id=ada --yes"])
 def test_a_command_reports_a_long_copy_as_erased(statehouse, capsys, command):
@@ -247,6 +248,7 @@ async def test_expiry_reports_a_long_copy_as_erased():
         assert await client.list_agents() == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_copy")
 def test_a_write_to_a_copy_during_the_erasure_is_reported(statehouse, eraser, monkeypatch):
     erase_fork = erasure._erase_fork

@@ -24,6 +24,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import context, contract, runs
 
 from statehouse import AsyncStatehouse, StatehouseError, ThreadDeletedError, provenance
+from tests.helpers.selection import slow
 
 WRONG = "Refunds need no receipt."
 CONFIG = {"configurable": {"thread_id": "ticket", "user_id": "u1"}}
@@ -116,7 +117,7 @@ class Bot:
         return item.value["text"]
 
 
-@pytest.mark.parametrize("starts", ["subagent", "pool", "background"])
+@pytest.mark.parametrize("starts", ["subagent", "background", *slow(["pool"])])
 @pytest.mark.parametrize(
     "before", ["nothing", "approval", "UI message", "timeout", "retry", "Send", "@task"]
 )

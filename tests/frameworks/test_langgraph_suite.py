@@ -3,7 +3,6 @@
 from importlib.metadata import version
 
 import pytest
-from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Statehouse
@@ -22,6 +21,7 @@ def test_our_saver_passes_all(url, report_conformance):
     assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
 
 
+@pytest.mark.extended
 def test_our_saver_passes_all_in_embedded_mode(tmp_path, report_conformance):
     async def make():
         async with StatehouseSaver(tmp_path) as saver:
@@ -45,7 +45,10 @@ def test_our_saver_passes_all_with_follower_reads(url_with_follower_reads):
     assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
 
 
+@pytest.mark.all_frameworks
 def test_official_sqlite_saver_for_comparison(report_conformance):
+    from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+
     async def make():
         async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
             yield saver

@@ -16,6 +16,18 @@ def skip_if(reason: str) -> None:
     pytest.skip(reason)
 
 
+def skip_without(packages: list[str], *, command: str) -> None:
+    """Skip the test unless all `packages` are installed. `command` installs them and runs it."""
+    if missing := _missing(packages):
+        skip_if(f"this environment lacks {', '.join(missing)}: run {command}")
+
+
+def needs_all_frameworks(item: pytest.Item) -> bool:
+    """Whether a test needs packages that only the environment of scripts/conformance has."""
+    uses_postgres = {"postgres", "pgvector"} & set(getattr(item, "fixturenames", ()))
+    return bool(uses_postgres or item.get_closest_marker("all_frameworks"))
+
+
 def skip_file_without(
     packages: list[str], path: Path, parent: pytest.Collector, *, command: str
 ) -> pytest.Module | None:
@@ -24,12 +36,15 @@ def skip_file_without(
     Return the result from the hook `pytest_pycollect_makemodule`. `command` installs the packages
     and runs the file.
     """
-    missing = [package for package in packages if find_spec(package) is None]
-    if not missing:
+    if not _missing(packages):
         return None
 
     class SkippedFile(pytest.Module):
         def collect(self):
-            skip_if(f"this environment lacks {', '.join(missing)}: run {command}")
+            skip_without(packages, command=command)
 
     return SkippedFile.from_parent(parent, path=path)
+
+
+def _missing(packages: list[str]) -> list[str]:
+    return [package for package in packages if find_spec(package) is None]

@@ -294,6 +294,7 @@ def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> 
     assert [node.name for node in remaining if node.consensus.status().role is Role.REMOVED] == []
 
 
+@pytest.mark.extended
 def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_path: Path) -> None:
     for word in ("first", "second"):
         newcomer = cluster.join("n4")
@@ -312,6 +313,7 @@ def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_pa
     assert newcomer.consensus.status().role is Role.FOLLOWER
 
 
+@pytest.mark.extended
 def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
     eventually(lambda: newcomer.consensus._components, description="n4 started")
@@ -362,6 +364,7 @@ def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluste
     assert cluster.leader() is newcomer
 
 
+@pytest.mark.extended
 def test_follower_behind_compaction_gets_a_snapshot_once_it_has_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

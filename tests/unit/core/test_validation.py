@@ -106,6 +106,7 @@ def test_json_may_nest_as_deep_as_the_limit():
     validation.check_value(Kind.JSON, b'"' + b"[" * 5000 + b'"')
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("depth", [limits.JSON_DEPTH_MAX + 1, 5000, 500_000])
 def test_json_that_nests_deeper_names_the_limit(depth):
     error = rejection(validation.check_value, Kind.JSON, b"[" * depth + b"]" * depth)

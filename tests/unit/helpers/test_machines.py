@@ -2,9 +2,12 @@
 
 import subprocess
 
+import pytest
+
 from tests.helpers.machines import Machines
 
 
+@pytest.mark.slow
 def test_process_in_another_directory_is_not_treated_as_a_node(tmp_path):
     machines = Machines(tmp_path, size=1)
     with (

@@ -68,6 +68,7 @@ class TestConcurrency:
             results = await asyncio.gather(tx.get_state("a", "x"), tx.get_state("a", "y"))
         assert [result.served_at for result in results] == [7, 7]
 
+    @pytest.mark.extended
     @with_client
     async def test_tasks_share_a_stream_and_get_their_own_responses(self, client, fake):
         async def work(number):
@@ -343,6 +344,7 @@ class TestClosing:
 
         asyncio.run(main())
 
+    @pytest.mark.extended
     def test_unclosed_client_exits_without_warnings(self, external_url):
         code = (
             "import asyncio; from statehouse import AsyncStatehouse\n"

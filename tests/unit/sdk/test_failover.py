@@ -436,6 +436,7 @@ class TestNonIdempotentCalls:
 
 
 class TestManyThreads:
+    @pytest.mark.extended
     def test_commits_under_failures_are_each_executed_once(self, connect, fake):
         """Each acknowledged commit is applied once, and no aborted commit is applied."""
         outcomes = {}

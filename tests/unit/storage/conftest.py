@@ -4,11 +4,12 @@ from contextlib import closing
 
 import pytest
 
+from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer
 
 
-@pytest.fixture(params=[InMemory, OnRocksDB])
+@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
 def store(request, tmp_path):
     with closing(request.param(tmp_path)) as store:
         yield store

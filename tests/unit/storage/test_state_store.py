@@ -128,6 +128,7 @@ def test_unreadable_entry_stops_the_node_and_changes_nothing(store):
     assert not store.corruption
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("table", "key", "read"),
     [
@@ -175,6 +176,7 @@ def replay(view):
     return [event_field(event) for event in view.events("default", "a", 1, 2) if event]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("record", "read"),
     [
@@ -245,6 +247,7 @@ while True:
     print(log.store.position().index, flush=True)
 """
 
+    @pytest.mark.extended
     def test_batch_is_atomic_across_a_kill(self, tmp_path):
         process = subprocess.Popen(
             [sys.executable, "-c", self.SCRIPT, str(tmp_path / "state")],
@@ -321,6 +324,7 @@ class TestFormat:
             puts = [(Table.META, key, row)] if row is not None else []
             store._database.write(puts, [] if puts else [(Table.META, key)])
 
+    @pytest.mark.extended
     @pytest.mark.parametrize(
         ("key", "row", "expected"),
         [
@@ -482,6 +486,7 @@ class TestCheckpoint:
         with store.view() as view:
             assert view.get("default", "a", "k000").version == 2
 
+    @pytest.mark.extended
     def test_many_installs_leave_one_database(self, store, tmp_path):
         log = Log(store)
         for _ in range(10):
@@ -544,6 +549,7 @@ class TestCrashDuringInstall:
         return finished
 
 
+@pytest.mark.extended
 def test_readers_on_other_threads_never_see_half_a_commit(store):
     """Every commit writes the same number to all keys; a view must find them equal."""
     names = [f"k{n}" for n in range(30)]

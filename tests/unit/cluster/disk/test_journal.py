@@ -142,6 +142,7 @@ def test_oversized_payload_is_rejected(disk, monkeypatch):
     append(journal, LogEntry(b"x" * 10, 1, 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("payload", [b"", b"\0", bytes(5000), b"\xff" * 3000, bytes(1 << 20)])
 def test_payloads_round_trip(disk, payload):
     journal = disk.open()

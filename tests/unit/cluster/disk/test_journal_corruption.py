@@ -13,6 +13,7 @@ from statehouse_cluster.disk.record import JournalCorruptError, JournalFailedErr
 from statehouse_cluster.disk.segment import parse_segment_name
 from statehouse_cluster.disk.vote import Vote, store_vote
 
+from tests.helpers.selection import extended
 from tests.simulation.files import SECTOR_BYTES, SimulatedFiles
 
 DIRECTORY = Path("/disk/journal")
@@ -89,9 +90,11 @@ LAST_BATCHES = [
     (b"",),
     (b"\xff" * 1000 + ZEROS + b"\xff" * 700,),
 ]
+# For the tests that try every byte. The core tests do so in the first batch only.
+EXHAUSTIVE_BATCHES = [LAST_BATCHES[0], *extended(LAST_BATCHES[1:])]
 
 
-@pytest.mark.parametrize("last_batch", LAST_BATCHES)
+@pytest.mark.parametrize("last_batch", EXHAUSTIVE_BATCHES)
 def test_every_bit_flip_is_detected(last_batch):
     disk = Disk(*last_batch)
     random = Random(7)
@@ -115,7 +118,7 @@ def test_every_bit_flip_is_detected(last_batch):
     assert disk.reports == []
 
 
-@pytest.mark.parametrize("last_batch", LAST_BATCHES)
+@pytest.mark.parametrize("last_batch", EXHAUSTIVE_BATCHES)
 def test_changed_byte_in_last_batch_is_not_mistaken_for_torn_write(last_batch):
     disk = Disk(*last_batch, segment_bytes=10**6)
     random = Random(8)

@@ -14,6 +14,7 @@ from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.journal import Journal
 
 from tests.helpers.failure_context import failure_context
+from tests.helpers.selection import extended
 from tests.simulation.files import Crash, SimulatedFiles
 
 ROOT = Path("/disk")
@@ -167,8 +168,9 @@ def test_script_covers_enough_operations():
     oracle.check(open_journal(files))
 
 
-def test_power_loss_at_any_operation_loses_nothing_flushed():
-    for operation in range(1, SCRIPT_OPERATIONS + 1):
+@pytest.mark.parametrize("stride", [7, *extended([1])])
+def test_power_loss_at_any_operation_loses_nothing_flushed(stride):
+    for operation in range(1, SCRIPT_OPERATIONS + 1, stride):
         for seed in range(SEEDS_PER_OPERATION):
             files, oracle = run_until(operation)
             random = Random(1000 * operation + seed)
@@ -177,8 +179,9 @@ def test_power_loss_at_any_operation_loses_nothing_flushed():
                 recover_and_continue(files, oracle, random)
 
 
-def test_second_power_loss_during_recovery():
-    for operation in range(1, SCRIPT_OPERATIONS + 1, 4):
+@pytest.mark.parametrize("stride", [41, *extended([4])])
+def test_second_power_loss_during_recovery(stride):
+    for operation in range(1, SCRIPT_OPERATIONS + 1, stride):
         with failure_context(f"operation {operation}"):
             lose_power_twice(operation)
 
@@ -199,9 +202,10 @@ def lose_power_twice(operation: int) -> None:
     pytest.fail("recovery takes more operations than were tried")
 
 
-def test_entries_recovered_after_kill_are_durable():
+@pytest.mark.parametrize("stride", [7, *extended([1])])
+def test_entries_recovered_after_kill_are_durable(stride):
     """Votes and acknowledgements may depend on recovered data as soon as the journal is open."""
-    for operation in range(1, SCRIPT_OPERATIONS + 1):
+    for operation in range(1, SCRIPT_OPERATIONS + 1, stride):
         for seed in range(SEEDS_PER_OPERATION):
             files, oracle = run_until(operation)
             files.kill()

@@ -3,12 +3,21 @@
 from pathlib import Path
 from random import Random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.journal import Journal
 
+from tests.helpers.selection import extended
 from tests.simulation.files import SimulatedFiles
 
 PAYLOADS = st.one_of(
@@ -113,7 +122,8 @@ class JournalAndList(RuleBasedStateMachine):
         assert self.files.open_handles <= 1
 
 
-TestJournalAndList = JournalAndList.TestCase
-TestJournalAndList.settings = settings(
-    max_examples=settings().max_examples * 6 // 5, stateful_step_count=40
-)
+@pytest.mark.hypothesis  # So that scripts/soak selects it.
+@pytest.mark.parametrize("examples", [2, *extended([settings().max_examples * 6 // 5])])
+def test_the_journal_behaves_like_a_list(examples):
+    budget = settings(max_examples=examples, stateful_step_count=40)
+    run_state_machine_as_test(JournalAndList, settings=budget)

@@ -228,6 +228,7 @@ def test_restarts_and_reordered_replies_form_one_cluster():
         assert not any(node.failed for node in nodes), f"seed {seed}"
 
 
+@pytest.mark.extended
 def test_lost_data_directories_never_form_overlapping_clusters():
     for seed in range(300):
         random = Random(seed)

@@ -84,6 +84,7 @@ def _append(fields: Mapping[str, Any], *entries: tuple[bytes, int, int]) -> byte
     return encode({"type": "append_entries", **fields, "entries": list(entries)})
 
 
+@pytest.mark.extended
 def test_no_message_from_a_member_stops_a_node(cluster: Cluster) -> None:
     leader = cluster.leader().name
     hostile_name, follower = sorted(set(cluster.nodes) - {leader})
@@ -142,6 +143,7 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
     cluster.commit("after")
 
 
+@pytest.mark.extended
 def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
     eventually(lambda: newcomer.consensus._components, description="n4 has started")

@@ -11,6 +11,7 @@ from statehouse_server.core.model import Committed, Expectation, Rejected
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal
 
 from tests.helpers.chain import check_chain
+from tests.helpers.selection import extended
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     Writer,
@@ -143,7 +144,7 @@ def agent_of(submission):
     return agent_key("default", transaction.operations[0].agent_id)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, *extended(range(1, 8))])
 def test_commits_between_the_steps_have_the_same_effect_as_after_them(seed):
     random, submit = Random(seed), Writer().submit
     interleaved, serial = MemoryStore(), MemoryStore()

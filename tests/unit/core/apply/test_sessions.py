@@ -242,6 +242,7 @@ class Client:
         return txn, self.born_at, min(self.open) - 1
 
 
+@pytest.mark.extended
 def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
     monkeypatch.setattr(limits, "DEDUP_WINDOW_US", 100)
     for seed in range(150):

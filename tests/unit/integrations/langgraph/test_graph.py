@@ -126,6 +126,7 @@ def test_a_users_id_may_be_a_uuid(statehouse, place):
         assert thread.users == (("user_id", str(user)),)
 
 
+@pytest.mark.extended
 def test_the_guide_runs_a_past_turn_again_without_writing(statehouse, build):
     graph = build(StatehouseSaver(statehouse), StatehouseStore(statehouse))
     for turn in ["remember Oslo", "hello", "hello"]:

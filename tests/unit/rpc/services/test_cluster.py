@@ -100,6 +100,7 @@ def test_transfer_leadership(tmp_path):
     run(scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

@@ -81,6 +81,7 @@ def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monk
     run(scenario)
 
 
+@pytest.mark.extended
 def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEED_BYTES_MAX", 1)
 
@@ -221,6 +222,7 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
     run(scenario)
 
 
+@pytest.mark.extended
 def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path, monkeypatch):
     slept_s, sleep, ticks_ms = [], asyncio.sleep, iter(range(1_000_000))
 

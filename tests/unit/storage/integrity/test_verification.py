@@ -12,11 +12,12 @@ from statehouse_server.core.system_records import Cursor, Fork, Label
 from statehouse_server.storage import table_rows
 from statehouse_server.storage.integrity import verification
 
+from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, system_operation, write
 
 
-@pytest.fixture(params=[InMemory, OnRocksDB])
+@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
 def store(request, tmp_path):
     """Commits: 1 writes agent a, 2 writes b, 3 both, 4 forks a at 1 as f, 5 deletes in f."""
     with closing(request.param(tmp_path)) as store:

@@ -9,11 +9,12 @@ from statehouse_server.core.model import Committed, Expectation, Metadata
 from statehouse_server.core.system_records import Erasure, Fork, Removal
 
 from tests.helpers.chain import check_chain
+from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer, entry_body, expect, system_operation, write
 
 
-@pytest.fixture(params=[InMemory, OnRocksDB])
+@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
 def store(request, tmp_path):
     store = request.param(tmp_path)
     yield store

@@ -19,11 +19,12 @@ from statehouse_server.core.system_records import (
 )
 
 from tests.helpers.chain import check_chain
+from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer, create, delete, expect, system_operation, write
 
 
-@pytest.fixture(params=[InMemory, OnRocksDB])
+@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
 def store(request, tmp_path):
     store = request.param(tmp_path)
     yield store
@@ -267,6 +268,7 @@ def random_history(random, store, writer):
     return states
 
 
+@pytest.mark.extended
 def test_every_past_state_is_readable():
     for seed in range(150):
         store = InMemory(None)

@@ -105,6 +105,7 @@ class RandomHistory:
         assert list_keys(view, agent, prefix, after=after, reverse=reverse) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("deleted_max", [1, 3])
 def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_max):
     monkeypatch.setattr(records, "_DELETED_MAX", deleted_max)
@@ -123,6 +124,7 @@ def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_ma
         view.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["fork", "removal"])
 def test_drained_prefix_is_scanned_once(store, monkeypatch, case):
     writer = Writer()
