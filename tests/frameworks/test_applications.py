@@ -72,6 +72,9 @@ def browser(statehouse_server):
 
 # The tests of these take at least twice as long as those of a typical application.
 SLOW_APPLICATIONS = ("email_assistant", "langgraph_js", "music_store", "use_chat")
+# These vary an application of the same framework, which the short set runs.
+SLOW_APPLICATIONS += ("chat_anthropic", "chat_gemini", "chat_mistral")
+SLOW_APPLICATIONS += ("claimed", "context_user", "handoffs")
 APPLICATIONS = [
     pytest.param(name, marks=pytest.mark.slow if name in SLOW_APPLICATIONS else ())
     for name in applications.NAMES

@@ -27,6 +27,7 @@ from tests.frameworks.chat_patterns import (
     sequence,
 )
 from tests.helpers.chat_history import all_pages, history_of, shown
+from tests.helpers.selection import slow
 
 WITH_GAPS = {
     "ask_user_tool": "Q1 <interrupt> A",
@@ -71,7 +72,7 @@ def check_history(client, thread, window):
     assert history == expected.get(thread.id, " ".join(window)), thread.id
 
 
-@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("durability", ["async", *slow(["exit"])])
 @pytest.mark.parametrize("name", PATTERNS)
 def test_the_history_is_the_chat_window(statehouse, name, durability):
     thread = Thread(name, durability)

@@ -157,13 +157,15 @@ def test_filters_apply_before_pagination(browser, generated):
         assert browser.get(f"/threads?{query}").status == 400
 
 
-def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(browser, generated):
+def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(node, browser, generated):
     results = find(browser, "5521")
     assert ids_in(results) == generated.wrong[1:]
     assert f"Found in 1 of {COUNT} threads." in results
     assert "I will send it to" in text_of(get(browser, link_in(results, "<mark>5521</mark>")))
-    offer = link_in(find(browser, "7"), "Open commit 7")
-    assert browser.get(offer).headers["location"].endswith("&at=7")
+    with node.client() as client:
+        commit_ts = next(iter(client.replay(generated.wrong[0]))).commit_ts
+    offer = link_in(find(browser, str(commit_ts)), f"Open commit {commit_ts}")
+    assert browser.get(offer).headers["location"].endswith(f"&at={commit_ts}")
 
 
 class Cipher:
@@ -272,6 +274,7 @@ async def respond(url, query, is_last, path="/threads"):
     return unwrapped("".join(parts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "address",
     [
@@ -348,6 +351,7 @@ async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_lef
     assert len(searched) < COUNT
 
 
+@pytest.mark.slow
 async def test_a_full_page_of_results_continues_where_it_stopped(node, generated, monkeypatch):
     monkeypatch.setattr(text_search, "THREADS_SHOWN", 20)
     first = await respond(node.url, "q=order", lambda _: False)
@@ -379,6 +383,7 @@ async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, asyn
     assert [name async for name in scan] == [*names[1:-2], names[-1], names[-2]]
 
 
+@pytest.mark.slow
 def test_the_cli_lists_searches_and_shows_the_inbox(node, generated, capsys):
     def ctl(*arguments):
         assert run(["--url", node.url, *arguments]) == 0
@@ -483,6 +488,7 @@ def test_a_limited_user_sees_only_their_own_threads(tmp_path):
             assert buttons == ["Write", "Delete"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 def test_a_row_reads_no_more_of_a_long_thread_than_of_a_short_one(client, monkeypatch, durability):
     graph, rows, read = graph_of(client), [], Source._read

@@ -134,6 +134,7 @@ async def test_search_counts_a_thread_whose_subagent_has_not_returned(async_clie
     assert "1 could not be read in full" in page("/threads", q="zebra")
 
 
+@pytest.mark.slow
 async def test_search_finds_the_state_that_an_adk_session_was_created_with(async_client, page):
     service = StatehouseSessionService(async_client)
     names = {"app_name": "shop", "user_id": "ada", "session_id": "s"}

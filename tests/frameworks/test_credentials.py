@@ -27,6 +27,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.helpers.console import Browser, running_console
+from tests.helpers.selection import slow
 
 SECRET = "hunter2" * 3
 FORMS = [
@@ -155,12 +156,9 @@ def pages(browser, client, agent):
     "write",
     [
         langgraph,
-        langgraph_with_a_credential_in_its_attributes,
-        langgraph_with_metadata_that_is_not_json,
-        langgraph_with_large_metadata,
         chat,
-        google_adk,
-        pydantic_ai,
+        *slow([langgraph_with_a_credential_in_its_attributes, langgraph_with_large_metadata]),
+        *slow([langgraph_with_metadata_that_is_not_json, google_adk, pydantic_ai]),
     ],
 )
 async def test_no_reader_shows_a_credential(

@@ -40,6 +40,7 @@ from tests.frameworks import importing_support
 from tests.frameworks.expiry_support import retention_runner
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.selection import slow
 from tests.helpers.waiting import eventually
 
 CONFIG = {"configurable": {"thread_id": "t"}}
@@ -175,7 +176,7 @@ def writers(client, path):
     return [step for step in steps if step.tools and path in step.updates.get("files", ())]
 
 
-@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+@pytest.mark.parametrize("durability", ["async", *slow(["sync", "exit"])])
 def test_files_are_those_of_get_state(client, agent, durability):
     agent.invoke(TEAM, CONFIG, durability=durability)
     branch_point = agent.get_state(CONFIG).config
@@ -188,6 +189,7 @@ def test_files_are_those_of_get_state(client, agent, durability):
     check_every_checkpoint(client, agent)
 
 
+@pytest.mark.slow
 def test_files_after_a_step_is_run_again(client, agent):
     agent.invoke(TEAM, CONFIG)
     before_edit = next(item for item in agent.get_state_history(CONFIG) if item.next == ("tools",))
@@ -390,6 +392,7 @@ def test_images_load_on_demand_until_they_are_erased(client, agent, page, browse
     assert browser.get(image_in(thread)).status == 404
 
 
+@pytest.mark.slow
 def test_an_image_needs_the_permission_to_read_its_thread(tmp_path):
     content = [{"type": "image_url", "image_url": {"url": PICTURE_URL}}]
     with SecureCluster(tmp_path, nodes=1) as cluster:
@@ -423,6 +426,7 @@ def test_a_trace_names_the_call(client, agent, ctl, lines, durability, is_delega
     assert '  call: fetch({"url": "a/bridge"' in ctl("trace", "t", "--text", "opened in 1931")
 
 
+@pytest.mark.slow
 def test_the_consoles_trace_names_the_call(client, agent, browser):
     agent.invoke(task([("fetch", {"url": "a/bridge", "lines": 2})]), CONFIG)
     started = submit(browser, f"/trace?id=t&ns={client.namespace}", text="opened in 1931")

@@ -32,12 +32,13 @@ from tests.frameworks.databases import as_new_role
 from tests.frameworks.langgraph_support import SaltedCipher, with_deltas
 from tests.frameworks.official_databases import Target
 from tests.helpers.gateway import running_gateway
+from tests.helpers.selection import slow
 
 SERDE = EncryptedSerializer(SaltedCipher())
 WITH_SERDE = "--serde", "tests.frameworks.test_exporting:SERDE"
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["postgres", *slow(["sqlite"])])
 def target(request, tmp_path):
     if request.param == "sqlite":
         return Target(tmp_path / "export.db", True)

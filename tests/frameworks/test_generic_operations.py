@@ -25,6 +25,7 @@ from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse
+from tests.helpers.selection import slow
 
 LARGE = "large" * 220_000
 
@@ -278,6 +279,7 @@ async def test_collections_can_be_merged_and_reverted(client, kind):
     assert await original.read() == ["a", "c", "d"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL)
 async def test_a_dump_of_an_older_cluster_continues_in_order(client, kind, tmp_path):
     original, copy = kind(client, "s"), kind(client, "copy")
@@ -315,7 +317,7 @@ async def test_reads_need_no_version_that_retention_may_trim(client, kind):
 
 
 @pytest.mark.parametrize("kind", CONVERSATIONS)
-@pytest.mark.parametrize("erased", ["a", "b", "c"])
+@pytest.mark.parametrize("erased", ["b", *slow(["a", "c"])])
 async def test_an_erased_message_is_skipped_or_a_typed_error(client, kind, erased):
     driver = kind(client, "s")
     await add_texts(driver, "a", "b", "c")

@@ -59,6 +59,7 @@ from tests.frameworks.databases import as_new_role, create_database
 from tests.frameworks.langgraph_support import with_deltas
 from tests.helpers.console import Browser, running_console
 from tests.helpers.embedded import is_open, node_pid
+from tests.helpers.selection import slow
 from tests.helpers.waiting import eventually
 
 
@@ -131,7 +132,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(tables, "_PAGE_CHECKPOINTS_MAX", 4)
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["postgres", *slow(["sqlite"])])
 def new_source(request, tmp_path_factory):
     def create(url=None):
         if request.param == "sqlite":
@@ -531,6 +532,7 @@ def restore_dump(source, postgres):
     return url
 
 
+@pytest.mark.slow
 @on_postgres
 def test_production_replaces_the_copy_of_its_dump(new_source, source, ours, postgres):
     source.meet("idle", "deleted", "pruned")
@@ -543,6 +545,7 @@ def test_production_replaces_the_copy_of_its_dump(new_source, source, ours, post
     assert ours.contents() == source.contents()
 
 
+@pytest.mark.slow
 @on_postgres
 def test_a_restored_database_becomes_the_source_but_undoes_no_erasure(
     new_source, source, ours, statehouse, postgres
@@ -722,6 +725,7 @@ def test_one_more_turn_reads_only_that_turn(source, ours, monkeypatch):
     assert ours.contents() == source.contents()
 
 
+@pytest.mark.slow
 @on_postgres
 def test_listing_a_long_thread_among_short_ones_takes_linear_work(source):
     execute = source.saver.conn.execute
@@ -987,6 +991,7 @@ def test_a_copy_of_an_earlier_release_goes_on_with_its_source(new_source, source
         assert SWITCHED in source.import_(*options, code=1)
 
 
+@pytest.mark.slow
 @on_sqlite
 def test_a_rehearsal_that_0_7_0_accepted_with_force_counts_too(source, ours, statehouse):
     source.meet("ada")

@@ -19,6 +19,8 @@ from statehouse._session import tracing
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import contract
 
+from tests.helpers.selection import slow
+
 
 @pytest.fixture(scope="module")
 def provider():
@@ -66,7 +68,7 @@ def answer(state):
 
 @pytest.mark.parametrize("mode", [True, "links"])
 @pytest.mark.parametrize("is_enclosed", [False, True])
-@pytest.mark.parametrize("method", ["invoke", "ainvoke"])
+@pytest.mark.parametrize("method", ["invoke", *slow(["ainvoke"])])
 def test_a_run_is_one_trace(statehouse, exporter, tracer, method, is_enclosed, mode):
     name, config, open_span = tracer
     arguments = {"messages": ["Where is water?"]}, {"configurable": {"thread_id": "ada"}, **config}

@@ -634,6 +634,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
         eventually(lambda: code() is None)
 
 
+@pytest.mark.slow
 def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     secure, tmp_path, monkeypatch, capsys
 ):
@@ -686,8 +687,8 @@ def test_new_member_knows_all_tokens(secure):
 def test_console_shows_only_what_the_user_may_read(secure):
     with secure.client() as admin:
         visible_ts = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
-        admin.put("bob", "secret", 2, run_id="monday", reason="hushed up")
-        hidden_ts = admin.put("bob", "secret", 3, run_id="moonlight")
+        admin.put("bob", "diary", 2, run_id="monday", reason="hushed up")
+        hidden_ts = admin.put("bob", "diary", 3, run_id="moonlight")
         secure.wait_for(admin, hidden_ts)
     credentials = str(secure.directory / "certs/clerk.toml")
     url = secure.nodes[0].client_address
@@ -703,6 +704,7 @@ def test_console_shows_only_what_the_user_may_read(secure):
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
 
 
+@pytest.mark.slow
 def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_read(secure):
     grants = Grant.on("desk/openai-agents/ada", "read"), Grant.on("desk/rules", "read")
     secure.create_user("support", *grants)

@@ -108,6 +108,7 @@ def test_every_step_runs_once_when_killed_after_each_commit(cluster, agent_id, e
     assert {versions[key] for key in results} == {1}
 
 
+@pytest.mark.slow
 def test_two_agents_on_one_session_share_the_steps(cluster, agent_id, example):
     assert example.killed_after(1, "ask", QUESTION)
     agents = [

@@ -94,7 +94,8 @@ def test_the_erasure_log_names_who_erased(secure, ctl):
     with secure.client() as admin:
         admin.put("customer", "name", "Ada")
         admin.erase("customer", key="name", actor="grace")
-    (erasure,) = json.loads(ctl("erasures").splitlines()[0])["erasures"]
+    erasures = json.loads(ctl("erasures").splitlines()[0])["erasures"]
+    (erasure,) = [erasure for erasure in erasures if erasure["agent"] == "customer"]
     assert (erasure["login"], erasure["actor"]) == ("admin", "grace")
 
 

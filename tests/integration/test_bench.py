@@ -25,6 +25,7 @@ def test_a_short_run_prints_its_rows_and_cleans_up(tmp_path):
     assert not [command for command in commands if str(tmp_path) in " ".join(command)]
 
 
+@pytest.mark.slow
 def test_a_failed_section_is_named_and_does_not_stop_the_others(tmp_path):
     result = _bench("history", "fleet", "--directory", tmp_path / "missing")
     assert result.returncode == 1

@@ -116,6 +116,7 @@ def test_broken_pipe_is_silent(ctl, agent_id):
     assert result.stderr == b""
 
 
+@pytest.mark.slow
 def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)
@@ -149,6 +150,7 @@ def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     assert (code, message.strip()) == (130, "")
 
 
+@pytest.mark.slow
 def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)

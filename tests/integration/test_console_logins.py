@@ -203,6 +203,7 @@ def test_revocation_ends_a_login_and_its_stream(secure, replicas):
         assert b"afterwards" not in b"".join(rest)
 
 
+@pytest.mark.slow
 def test_console_stays_ready_without_a_leader(tmp_path):
     with SecureCluster(tmp_path, nodes=2, clients="both") as cluster:
         with cluster.client() as admin:

@@ -174,6 +174,7 @@ class TestOpenDirectory:
 
 
 class TestLifetime:
+    @pytest.mark.slow
     def test_directory_can_be_copied_and_removed_after_the_last_close(self, directory, tmp_path):
         with Statehouse(directory) as client:
             commit_ts = client.put("agent", "key", "kept")

@@ -429,6 +429,7 @@ def test_an_offer_to_upgrade_is_ignored(gateway, client, is_chunked):
     assert client.get_state("scout", "key").version == 2
 
 
+@pytest.mark.slow
 def test_only_vectors_may_have_more_than_a_million_items(gateway):
     numbers = b"[%b0]" % (b"0," * VALUE_ITEMS_MAX)
     body = b'{"operations": [{"op": "put", "agent_id": "a", "key": "k", "value": %b}]}' % numbers
@@ -506,6 +507,7 @@ def test_health_and_openapi_need_no_token(gateway):
     assert anonymous.request("/v1/openapi.json").body == json.loads(document_text())
 
 
+@pytest.mark.slow
 def test_a_read_only_gateway_with_a_given_token_exits_despite_a_watch(directory, shared_gateway):
     token = "0123456789abcdef"
     with running_gateway(directory, "--read-only", STATEHOUSE_SERVE_TOKEN=token) as gateway:

@@ -30,6 +30,7 @@ def reported_s(machines, series):
     return found and float(found[1])
 
 
+@pytest.mark.slow
 def test_only_a_scheduled_expiry_is_reported(machines):
     started_s = time.time()
     machines.run("statehousectl expire --idle 90d --yes")
@@ -39,6 +40,7 @@ def test_only_a_scheduled_expiry_is_reported(machines):
     assert reported_s(machines, EXPIRY) > started_s
 
 
+@pytest.mark.slow
 def test_only_a_follower_of_erasures_is_reported(machines):
     started_s = time.time()
     machines.run("statehousectl erasures log")

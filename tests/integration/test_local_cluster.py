@@ -132,6 +132,7 @@ def test_ports_are_reserved_before_the_cluster_starts(monkeypatch):
         free_base_port(1)
 
 
+@pytest.mark.slow
 def test_port_in_use_is_reported_and_nothing_starts(tmp_path):
     base = free_base_port(1)
     with socket.socket() as occupied:
@@ -162,6 +163,7 @@ def test_concurrent_starts_launch_the_cluster_once(tmp_path, monkeypatch):
         clusters[0].wipe()
 
 
+@pytest.mark.slow
 def test_directory_records_its_layout_and_rejects_a_different_one(tmp_path):
     directory = tmp_path / "c"
     directory.mkdir()
@@ -238,6 +240,7 @@ def test_wipe_rejects_a_directory_without_a_cluster(tmp_path):
     assert (tmp_path / "precious").exists()
 
 
+@pytest.mark.slow
 def test_node_that_exits_on_startup_is_reported(tmp_path, monkeypatch):
     directory = tmp_path / "c"
     (directory / "n1").mkdir(parents=True)
@@ -281,6 +284,7 @@ def test_temporary_cluster_survives_a_kill_and_cleans_up():
     assert not [pid for pid in pids if psutil.pid_exists(pid)]
 
 
+@pytest.mark.slow
 def test_temporary_cluster_exits_when_its_parent_is_killed(tmp_path):
     script = (
         "from statehouse.testing import LocalCluster\n"

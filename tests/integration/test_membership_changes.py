@@ -1,5 +1,6 @@
 """Membership changes under write load; a removed node stops serving and reports why."""
 
+import pytest
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
@@ -42,6 +43,7 @@ def test_node_joins_and_another_leaves_under_load(fresh_cluster: StartCluster) -
         eventually(lambda: "removed" in error_message(removed.get_state, "workload", "writer-0"))
 
 
+@pytest.mark.slow
 def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
@@ -58,6 +60,7 @@ def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -
         )
 
 
+@pytest.mark.slow
 def test_leadership_is_transferred_under_load(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:

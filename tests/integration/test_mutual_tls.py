@@ -2,6 +2,7 @@
 
 import queue
 import shutil
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import grpc
@@ -20,16 +21,29 @@ from tests.helpers.waiting import eventually
 KEY = {"namespace": "default", "agent_id": "scout", "key": "k"}
 
 
-@pytest.fixture(scope="module")
-def secure(tmp_path_factory):
-    with SecureCluster(tmp_path_factory.mktemp("names"), clients="certificates") as cluster:
+@contextmanager
+def cluster_without_users(directory, nodes=3):
+    """Ada, Bob and Eve have certificates, but no roles."""
+    with SecureCluster(directory, nodes=nodes, clients="certificates") as cluster:
         for name in ("ada", "bob", "eve"):
             cluster.ca.issue_user(name)
         yield cluster
 
 
-def test_permissions_are_enforced_once_the_first_user_exists(secure):
-    with secure.client() as admin, secure.client("ada") as ada, secure.client("bob") as bob:
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory):
+    """A shared cluster. Each test changes only users of its own, and revokes no node."""
+    with cluster_without_users(tmp_path_factory.mktemp("names")) as cluster:
+        yield cluster
+
+
+def test_permissions_are_enforced_once_the_first_user_exists(tmp_path):
+    with (
+        cluster_without_users(tmp_path, nodes=1) as secure,
+        secure.client() as admin,
+        secure.client("ada") as ada,
+        secure.client("bob") as bob,
+    ):
         ada.put("scout", "k", {"n": 1})
         with pytest.raises(PermissionDeniedError, match="only the user admin may"):
             ada.auth.set_user("ada", ["admin"])
@@ -50,6 +64,7 @@ def test_only_nodes_may_act_on_behalf_of_a_user(secure):
     with secure.client() as admin:
         admin.auth.set_user("admin", ["admin"])
         admin.auth.set_user("bob", ["reader"])
+        secure.wait_for(admin, admin.put("scout", "k", {"n": 1}))
     for node in secure.nodes:
         header = ("statehouse-user", "admin")
         error = secure.call(node, STATE_SERVICE, "Get", header, user="bob", **KEY)
@@ -61,8 +76,12 @@ def test_only_nodes_may_act_on_behalf_of_a_user(secure):
         assert error.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_revoked_certificate_is_rejected_on_open_connections(secure):
-    with secure.client() as admin, secure.client("eve") as eve:
+def test_revoked_certificate_is_rejected_on_open_connections(tmp_path):
+    with (
+        cluster_without_users(tmp_path) as secure,
+        secure.client() as admin,
+        secure.client("eve") as eve,
+    ):
         admin.auth.set_user("admin", ["admin"])
         admin.auth.set_user("eve", ["writer"])
         eve.put("scout", "stolen", 1)
@@ -95,6 +114,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         eventually(lambda: not disconnected())
 
 
+@pytest.mark.slow
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
     monkeypatch.setattr(x509, "OWNER_URI_PREFIX", "spiffe://corp/")
     names = "--cert-name-patterns", "spiffe://corp/node/{node},spiffe://corp/user/{user}"

@@ -72,6 +72,7 @@ def test_full_disks(fresh_cluster, agent_id, monkeypatch):
     wait_until_healthy(url)
 
 
+@pytest.mark.slow
 def test_stopped_member_and_corrupt_table(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     url, node = cluster.endpoints, cluster.node(3)
@@ -129,6 +130,7 @@ def test_single_node_fails_only_the_reads_of_a_corrupt_block(fresh_cluster, agen
     assert (result.exit_code, f"{table.name} is corrupt" in result.output) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_row_that_a_read_misses_is_reported_also_after_a_restart(fresh_cluster):
     cluster = fresh_cluster(nodes=1)
     url = cluster.endpoints

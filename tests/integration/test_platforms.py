@@ -71,6 +71,7 @@ def test_macos_directory_is_written_and_reopened(python):
     assert python("macos", "-c", REOPEN_SCRIPT).stdout == b"1\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

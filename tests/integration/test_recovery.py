@@ -37,7 +37,10 @@ def recover(*arguments):
 
 @pytest.fixture(scope="module")
 def lost_cluster(tmp_path_factory):
-    """Yield a killed cluster (n3 lags), a rejected recovery attempt and an old client."""
+    """Yield a killed cluster (n3 lags), a rejected recovery attempt and an old client.
+
+    Tests share it, so none may start its nodes or change their directories.
+    """
     cluster = LocalCluster(tmp_path_factory.mktemp("lost"))
     cluster.start()
     with cluster.client() as client:
@@ -121,10 +124,9 @@ def test_inspection_shows_which_node_has_the_latest_commit(lost_cluster):
     assert f"last commit:  {COMMITS}" not in outputs[1]
 
 
-def test_recovery_rejects_a_cluster_that_still_has_quorum(lost_cluster, tmp_path):
-    cluster, *_ = lost_cluster
-    cluster.spawn(1)
-    cluster.spawn(2)
+def test_recovery_rejects_a_cluster_that_still_has_quorum(fresh_cluster, tmp_path):
+    cluster = fresh_cluster()
+    cluster.kill(3)
     cluster.wait(lambda reports: sum(report.serving for report in reports) == 2)
     options = ["--new-cluster", "--data", tmp_path / "x"]
     # Retry, because a slow node is reported only as possibly alive.
@@ -137,9 +139,9 @@ def test_recovery_rejects_a_cluster_that_still_has_quorum(lost_cluster, tmp_path
     assert not (tmp_path / "x").exists()
 
 
-def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost_cluster, tmp_path):
-    cluster, *_ = lost_cluster
-    cluster.start()
+@pytest.mark.slow
+def test_removed_node_neither_starts_nor_becomes_a_new_cluster(fresh_cluster, tmp_path):
+    cluster = fresh_cluster()
     cluster.stop()
     for node in cluster.nodes:
         directory = DataDirectory.open(node.data)

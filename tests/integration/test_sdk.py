@@ -258,6 +258,7 @@ class TestClusterOperations:
         for status in statuses:
             assert sorted(member.name for member in status.members) == ["n1", "n2", "n3"]
 
+    @pytest.mark.slow
     def test_client_follows_a_leadership_transfer(self, fresh_cluster: StartCluster, agent_id: str):
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:

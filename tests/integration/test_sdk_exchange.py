@@ -134,6 +134,7 @@ def test_leader_failure_mid_stream_loses_and_duplicates_nothing(
         check_history(client, writers.outcomes)
 
 
+@pytest.mark.slow
 def test_graceful_leader_stop_fails_no_call_on_open_streams(
     fresh_cluster: StartCluster,
 ) -> None:

@@ -297,6 +297,7 @@ def test_private_keys_never_appear_in_logs_or_command_lines(machines):
     assert not [key for key in keys if any(key in text for text in texts)]
 
 
+@pytest.mark.slow
 def test_node_reports_problems_with_its_certificate_directory(machines):
     wrong_directory = machines.directory / "wrong"
     shutil.copytree(machines.directory / "certs/n1", wrong_directory)

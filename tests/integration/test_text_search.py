@@ -158,6 +158,7 @@ def test_invalid_search_is_rejected_without_quoting_the_text(client, arguments):
     assert EMAIL not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_a_follower_searches_even_for_a_client_that_knows_only_the_leader(monkeypatch):
     addresses, stream = [], Session.stream
 

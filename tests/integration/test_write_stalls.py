@@ -76,6 +76,7 @@ def test_it_serves_reads_names_its_disk_and_stops_on_request(fresh_cluster, mark
         assert not client.cluster.status(node.client_address).corruption
 
 
+@pytest.mark.slow
 def test_the_database_of_text_holds_no_write_back(tmp_path, marker):
     script = f"""if True:
         import os, pathlib

@@ -18,7 +18,7 @@ from tests.helpers.waiting import eventually
 
 @pytest.fixture(scope="module")
 def nodes():
-    """Three nodes. A test restarts or replaces those that it kills."""
+    """Three nodes. A test restarts those that it kills."""
     with LocalCluster() as cluster:
         yield cluster
 
@@ -82,7 +82,8 @@ def test_a_restored_backup_replays_the_history_and_takes_writes(nodes, agent_id,
         assert replayed(url, agent_id) == [100, 250, 300]
 
 
-def test_a_replaced_member_receives_the_history(nodes, agent_id):
+def test_a_replaced_member_receives_the_history(fresh_cluster, agent_id):
+    nodes = fresh_cluster()
     with nodes.client(timeout=60) as client:
         commit_ts = client.put(agent_id, "limit", 100)
         nodes.kill(3)
