@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Break random lines of the server, one at a time, and report which changes no test notices.
+"""Break random lines, one at a time, and report which changes scripts/test would not notice.
 
 Cosmic Ray makes the mutants, in a temporary copy of the checkout. Each one runs against those
-unit tests of its layer that execute the changed statement. It counts as killed only if a test that
+core tests of its layer that execute the changed statement. It counts as killed only if a test that
 passed without it fails twice in a row. A timeout is reported as such, and is not a kill.
 """
 
@@ -16,9 +16,11 @@ import re
 import shutil
 import sys
 import tempfile
+import tomllib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from importlib.util import cache_from_source
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -29,32 +31,88 @@ sys.path.insert(0, str(ROOT))
 from scripts.environment import install_tool, use_project_environment  # noqa: E402
 
 COSMIC_RAY = "cosmic-ray==8.7.0"
-COVERAGE = ("coverage==7.10.7", "pytest-cov==7.0.0")
+COVERAGE = "coverage==7.10.7"
 TEST_TIMEOUT_S = 45
+TIMEOUT_MESSAGE = "from pytest-timeout"
+FAILURE = re.compile(r"^(?:FAILED|ERROR) (?P<test>[^\s\[]+).*", re.MULTILINE)
 PYTEST_OUTPUT = Path("pytest.log")
+CORE_MARKERS = "not (slow or serial or extended or all_frameworks)"
+# Importing these takes longer than most runs, so they are imported once, in a fork server.
+# None of them may import a module that is mutated.
+PRELOADED = [
+    *("pytest", "xdist.plugin", "hypothesis.stateful", "blockbuster"),
+    *("grpc", "rocksdict", "prometheus_client", "numpy", "langgraph.prebuilt"),
+    *("statehouse._async.client", "statehouse._sync.client", "statehouse_cluster.consensus"),
+]
 
 
 @dataclass(frozen=True)
 class Layer:
-    """Glob patterns for the code to mutate and for its tests, the most relevant tests first."""
+    """Glob patterns for the code to mutate and for its tests, the most relevant tests first.
+
+    Of the tests that the patterns match, only those that scripts/test runs are used.
+    """
 
     sources: tuple[str, ...]
     tests: tuple[str, ...]
 
 
+SERVER = "statehouse/statehouse_server"
+LANGGRAPH = "sdk/statehouse/integrations/langgraph"
+
 LAYERS = {
-    "lifecycle": Layer(
-        sources=(
-            "statehouse/statehouse_server/core/apply/eras*.py",
-            "statehouse/statehouse_server/core/apply/retention/*.py",
-        ),
+    "access": Layer(
+        sources=(f"{SERVER}/rpc/auth/*.py", f"{SERVER}/core/access.py"),
         tests=(
+            "tests/unit/rpc/auth/test_*.py",
+            "tests/unit/core/test_access.py",
+            "tests/unit/rpc/test_method_table.py",
+        ),
+    ),
+    "preconditions": Layer(
+        sources=(f"{SERVER}/core/apply/preconditions.py", f"{SERVER}/core/apply/ranges.py"),
+        tests=(
+            "tests/unit/core/apply/test_*.py",
+            "tests/unit/core/test_access.py",
+            "tests/unit/storage/mvcc/test_*.py",
+            "tests/unit/storage/test_history.py",
+            "tests/unit/storage/test_trimming.py",
+        ),
+    ),
+    "retention": Layer(
+        sources=(f"{SERVER}/core/apply/retention/*.py",),
+        tests=(
+            "tests/unit/core/apply/retention/test_*.py",
             "tests/unit/storage/test_trimming.py",
             "tests/unit/storage/test_freeing.py",
-            "tests/unit/core/apply/retention/test_*.py",
-            "tests/unit/**/test_eras*.py",
-            "tests/unit/node/test_retention.py",
+            "tests/unit/storage/test_pin_lifetimes.py",
+            "tests/unit/storage/test_attribute_history.py",
+            "tests/oracle/test_retention_model.py",
         ),
+    ),
+    "saver": Layer(
+        sources=(
+            f"{LANGGRAPH}/_saver/*.py",
+            f"{LANGGRAPH}/_runtime/fences.py",
+            "sdk/statehouse/integrations/_base/fence.py",
+        ),
+        tests=(
+            "tests/frameworks/test_langgraph*.py",
+            "tests/frameworks/test_forget_fence.py",
+            "tests/unit/integrations/langgraph/test_*.py",
+        ),
+    ),
+    "forget": Layer(
+        sources=("sdk/statehouse/forgetting/_api.py", "sdk/statehouse/forgetting/_customer/*.py"),
+        tests=(
+            "tests/frameworks/test_forget.py",
+            "tests/frameworks/test_forget_writers.py",
+            "tests/frameworks/test_forgetting_api.py",
+        ),
+    ),
+    "erasure": Layer(
+        sources=(f"{SERVER}/core/apply/eras*.py",),
+        tests=("tests/unit/**/test_eras*.py",),
     ),
     "cluster": Layer(
         sources=(
@@ -67,10 +125,6 @@ LAYERS = {
             "tests/unit/cluster/network/test_handshake.py",
             "tests/unit/cluster/network/test_links.py",
         ),
-    ),
-    "auth": Layer(
-        sources=("statehouse/statehouse_server/rpc/auth/*.py",),
-        tests=("tests/unit/rpc/auth/test_*.py",),
     ),
 }
 
@@ -91,6 +145,12 @@ class Mutant:
 
 def expand(patterns: tuple[str, ...]) -> list[Path]:
     return [path for pattern in patterns for path in sorted(Path().glob(pattern))]
+
+
+def core_test_files(layer: Layer) -> list[Path]:
+    settings = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
+    core_paths = expand(tuple(settings["testpaths"]))
+    return [file for file in expand(layer.tests) if any(map(file.is_relative_to, core_paths))]
 
 
 def draw_mutants(layer: Layer, rng: random.Random) -> Iterator[Mutant]:
@@ -131,33 +191,60 @@ def is_in_annotation(source: str, position: tuple[int, int]) -> bool:
     return False
 
 
-def run_pytest(*arguments: str) -> tuple[bool, str]:
-    """Return whether the tests passed, and pytest's output."""
-    # Importing these takes longer than most runs, so they are imported once, in a fork server.
+def run_forked(function: Callable[..., None], *arguments: object) -> tuple[bool, str]:
+    """Run tests in a process of their own, and return whether they passed, and pytest's output."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["pytest", "hypothesis", "grpc", "statehouse._async.client"])
-    process = context.Process(target=pytest_main, args=arguments)
+    context.set_forkserver_preload(PRELOADED)
+    PYTEST_OUTPUT.write_text("")
+    process = context.Process(target=function, args=arguments)
     process.start()
     process.join()
     return process.exitcode == 0, PYTEST_OUTPUT.read_text()
 
 
-def pytest_main(*arguments: str) -> None:
+def run_pytest(*arguments: str, plugins: Sequence[object] = ()) -> int:
     import pytest
 
-    with PYTEST_OUTPUT.open("w") as output:
+    with PYTEST_OUTPUT.open("a") as output:
         os.dup2(output.fileno(), sys.stdout.fileno())
-    options = ["-xq", "--tb=line", "--assert=plain", "-m", ""]
-    sys.exit(pytest.main([*options, f"--timeout={TEST_TIMEOUT_S}", *arguments]))
+    options = ["-xq", "--tb=line", "--assert=plain", "-m", CORE_MARKERS]
+    status = pytest.main([*options, f"--timeout={TEST_TIMEOUT_S}", *arguments], list(plugins))
+    sys.stdout.flush()
+    return status
+
+
+def run_and_repeat_failure(tests: list[str]) -> None:
+    status = run_pytest(*tests)
+    output = PYTEST_OUTPUT.read_text()
+    failure = FAILURE.search(output)
+    if failure and TIMEOUT_MESSAGE not in output:
+        status = run_pytest(failure["test"])
+    sys.exit(status)
+
+
+def run_with_coverage(layer: Layer) -> None:
+    from coverage import Coverage
+
+    coverage = Coverage(include=list(layer.sources), config_file=False)
+
+    class ContextPerTest:
+        def pytest_runtest_logstart(self, nodeid: str) -> None:
+            coverage.switch_context(nodeid)
+
+    coverage.erase()
+    coverage.start()
+    tests = map(str, core_test_files(layer))
+    status = run_pytest("--timeout=0", *tests, plugins=[ContextPerTest()])
+    coverage.stop()
+    coverage.save()
+    if not any(coverage.get_data().measured_contexts()):
+        sys.exit("no test executed the layer's code, so every mutant would seem to survive")
+    sys.exit(status)
 
 
 def record_coverage(layer: Layer) -> None:
     """Check that the tests pass without a mutant, and record which of them execute each line."""
-    directories = {f"--cov={path.parent}" for path in expand(layer.sources)}
-    tests = map(str, expand(layer.tests))
-    passed, output = run_pytest(
-        *directories, "--cov-context=test", "--cov-report=", "--timeout=0", *tests
-    )
+    passed, output = run_forked(run_with_coverage, layer)
     if not passed:
         sys.exit(f"the tests fail without a mutant:\n{output}")
 
@@ -174,8 +261,8 @@ def tests_that_execute(mutant: Mutant, layer: Layer) -> list[str]:
     # The empty context is the import. A constant or a decorator can affect the whole module.
     if "" in contexts:
         contexts = set().union(*by_line.values())
-    tests = {re.split(r"[\[|]", context)[0] for context in contexts}
-    files = sorted(expand(layer.tests), key=lambda path: mutant.path.stem not in path.stem)
+    tests = {context.partition("[")[0] for context in contexts}
+    files = sorted(core_test_files(layer), key=lambda path: mutant.path.stem not in path.stem)
     return [test for path in files for test in sorted(tests) if test.startswith(f"{path}::")]
 
 
@@ -184,20 +271,23 @@ def try_mutant(mutant: Mutant, layer: Layer) -> tuple[str, str]:
     tests = tests_that_execute(mutant, layer)
     if not tests:
         return "survived", "no test executes it"
-    mutant.path.write_text(mutant.mutated)
+    write_source(mutant.path, mutant.mutated)
     try:
-        passed, output = run_pytest(*tests)
-        if passed:
-            return "survived", ""
-        failure = re.search(r"^(?:FAILED|ERROR) ([^\s\[]+).*", output, re.MULTILINE)
+        passed, output = run_forked(run_and_repeat_failure, tests)
+        failure = FAILURE.search(output)
         if failure is None:
-            return "error", output
-        if "from pytest-timeout" in output:
+            return ("survived", "") if passed else ("error", output)
+        if TIMEOUT_MESSAGE in output:
             return "timeout", failure[0]
-        passed, _ = run_pytest(failure[1])
         return "flaky" if passed else "killed", failure[0]
     finally:
-        mutant.path.write_text(mutant.original)
+        write_source(mutant.path, mutant.original)
+
+
+def write_source(path: Path, text: str) -> None:
+    path.write_text(text)
+    # Python would reuse the bytecode of a source with the same size, written in the same second.
+    Path(cache_from_source(str(path))).unlink(missing_ok=True)
 
 
 def enter_copy(directory: Path) -> None:
@@ -207,8 +297,7 @@ def enter_copy(directory: Path) -> None:
     for name in (*packages, "docs", "scripts", "tests"):
         shutil.copytree(ROOT / name, directory / name, ignore=ignore)
     shutil.copy(ROOT / "pyproject.toml", directory)
-    coverage = [str(install_tool(requirement, "--no-deps")) for requirement in COVERAGE]
-    sys.path += [*coverage, str(install_tool(COSMIC_RAY))]
+    sys.path += [str(install_tool(COVERAGE)), str(install_tool(COSMIC_RAY))]
     paths = [str(directory / name) for name in packages]
     sys.path[:0] = paths
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
@@ -220,7 +309,7 @@ def main() -> None:
     use_project_environment()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--layers", nargs="+", choices=LAYERS, default=list(LAYERS))
-    parser.add_argument("--mutants", type=int, default=30, help="per layer (default: 30)")
+    parser.add_argument("--mutants", type=int, default=20, help="per layer (default: 20)")
     parser.add_argument("--seed", type=int, default=1, help="chooses the mutants (default: 1)")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
