@@ -87,6 +87,7 @@ LAYERS = {
             "tests/unit/storage/test_freeing.py",
             "tests/unit/storage/test_pin_lifetimes.py",
             "tests/unit/storage/test_attribute_history.py",
+            "tests/unit/core/apply/test_ranges.py",
             "tests/oracle/test_retention_model.py",
         ),
     ),

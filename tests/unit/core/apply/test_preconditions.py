@@ -2,6 +2,7 @@
 
 import pytest
 from statehouse_server.core import limits, system_records
+from statehouse_server.core.apply.preconditions import ERASURES_KEY
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Committed, Expectation, Metadata
 from statehouse_server.core.system_records import (
@@ -191,11 +192,35 @@ def test_a_rule_can_be_deleted_but_not_added_at_the_limit(log, monkeypatch):
     assert log.rejection(system_operation(Rule("a", deleted=True))) is None
 
 
-@pytest.mark.parametrize(("erased", "reason"), [("other", Reason.CONFLICT), ("third", None)])
-def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(log, erased, reason):
-    read_at = log.commit(write("k", agent="third"))
-    log.commit(system_operation(Erasure(key="k"), agent=erased))
+def test_a_condition_on_erasures_notices_only_an_erasure(log):
+    log.commit(write("k"))
+    assert log.holds(unchanged_since(ERASURES_KEY, LAST))
+    erased_at = log.commit(system_operation(Erasure(key="k")))
     while log.store.head.erasures:
         log.store.apply(entry_body(erases=True))
-    merge = write("k"), system_operation(Label("merged/other", read_at))
-    assert log.rejection(*merge, preconditions=[unchanged_since("k", read_at)]) == reason
+    assert not log.holds(unchanged_since(ERASURES_KEY, erased_at - 1))
+    assert log.holds(unchanged_since(ERASURES_KEY, erased_at))
+
+
+def test_a_range_conflicts_with_any_one_of_many_later_writes(log):
+    keys = [f"item/{number:03}" for number in range(0, 600, 2)]
+    log.commit(*map(write, keys))
+    for number in (0, 1, 255, 256, 257, 598, 599):
+        ranges = [read_range(f"item/{number:03}", commit_ts=LAST)]
+        reason = log.rejection(write("k", agent="result"), ranges=ranges)
+        assert reason == (None if number % 2 else Reason.CONFLICT), number
+
+
+@pytest.mark.parametrize("is_one_batch", [False, True])
+@pytest.mark.parametrize(("later_commits", "is_committed"), [(1, True), (3, False)])
+def test_the_size_limit_of_a_range_check_does_not_depend_on_batching(
+    log, monkeypatch, later_commits, is_committed, is_one_batch
+):
+    """Nodes batch their log entries differently, and would diverge."""
+    monkeypatch.setattr(limits, "RANGE_BYTES_MAX", 1500)  # An event counts as 512 bytes or more.
+    submissions = [log.writer.submit(write("k")) for _ in range(later_commits)]
+    submissions.append(log.writer.submit(write("k"), ranges=[read_range("x", commit_ts=LAST)]))
+    entries = list(map(entry_body, submissions))
+    for batch in [entries] if is_one_batch else [[entry] for entry in entries]:
+        *_, (result,) = log.store.apply(*batch)
+    assert isinstance(result, Committed) == is_committed
