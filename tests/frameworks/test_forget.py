@@ -936,6 +936,7 @@ def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_proposed(client):
     assert threads_in(client) == ["t"]
 
 
+@pytest.mark.extended
 def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         readable = [Grant.on(f"default/{prefix}*", "read") for prefix in ("web-", "store/")]
@@ -957,6 +958,7 @@ def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
             assert threads_in(admin) == ["hidden", "web-other"]
 
 
+@pytest.mark.extended
 async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypatch):
     for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
         monkeypatch.setattr(retention, name, value)

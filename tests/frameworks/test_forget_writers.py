@@ -77,6 +77,7 @@ def test_an_explicit_decision_erases_what_another_customer_wrote(client):
     assert markers_in(client) == []
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("organization")
 def test_keeping_the_organizations_namespace_leaves_the_customers_memory_undecided(client):
     declined = {"memories": [("memories", "1")], "keep": ["memories/1"]}

@@ -69,6 +69,7 @@ def test_retention_keeps_a_user_under_the_name_that_the_thread_declares(history)
 @pytest.mark.parametrize("keeper", ["rule", "fork", "cursor"])
 def test_removed_thread_keeps_its_user_as_long_as_any_value(history, keeper):
     history.commit(system_operation(Rule(versions=1)))
+    history.commit(system_operation(Rule("", "a longer prefix", versions=1)))
     first = history.commit(tag(THREAD, ADA))
     history.commit(write("message", b'"call 555-0199"'))
     point = history.commit(tag(remove=("framework",), replace=True))

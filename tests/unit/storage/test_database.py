@@ -118,7 +118,6 @@ def test_cache_holds_large_blocks(empty_cache, database):
     assert options._caches.blocks.get_usage() - before > 4_000_000
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("size_mib", [16, 32])
 def test_reads_fill_the_configured_cache_and_no_more(empty_cache, tmp_path, size_mib):
     options.set_cache_size(size_mib * 2**20)

@@ -100,7 +100,6 @@ def test_transfer_leadership(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

@@ -165,7 +165,6 @@ def test_version_pages_stay_in_one_generation(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_long_histories_come_in_bounded_messages(tmp_path, monkeypatch):
     monkeypatch.setattr(streaming.limits, "CHUNK_ROWS_MAX", 16)
 
@@ -494,7 +493,6 @@ def test_verify_covers_all_events_a_suffix_or_one_agent(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "fields", "reason"),
     [

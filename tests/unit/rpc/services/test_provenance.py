@@ -38,7 +38,6 @@ def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeyp
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [

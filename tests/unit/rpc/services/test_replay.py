@@ -116,7 +116,6 @@ def test_replay_can_be_limited_to_the_first_or_last_events(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_long_history_is_sent_in_bounded_messages_without_gaps_or_duplicates(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "CHUNK_ROWS_MAX", 16)
 
@@ -158,7 +157,6 @@ def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -383,7 +381,6 @@ def test_events_are_found_by_prefix_by_run_and_by_cause(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "fields",
     [
@@ -482,7 +479,6 @@ def test_a_range_may_be_bounded_by_labels(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_events_with_large_metadata_respect_the_message_limit(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -541,7 +537,6 @@ def test_scan_for_the_last_events_sends_keepalives(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
     open_views = set()
     open_view, close = StateStore.view, StateView.close
