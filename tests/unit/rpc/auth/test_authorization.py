@@ -151,6 +151,14 @@ def test_another_users_cursor_takes_the_whole_namespace(owner, agents, is_allowe
     assert may_commit(node.caller(token="secret"), change) == is_allowed
 
 
+def test_a_cursor_on_an_unreadable_agent_cannot_be_deleted():
+    node = Node(Role("own", (Grant(("read", "write"), "default", "a"),)), ada("own"))
+    node.view.cursor.return_value = CursorRow("c", 1, "secret", "", 1, 1, True)
+    node.view.cursor_owner.return_value = ""
+    deletion = system_operation(Cursor("c", 0, deleted=True))
+    assert not may_commit(node.caller(token="secret"), deletion)
+
+
 def test_an_open_stream_ends_when_its_token_expires():
     node = Node(ada("reader", expires_at_us=EXPIRY_US))
     caller = node.caller(token="secret")
