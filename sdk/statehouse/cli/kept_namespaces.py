@@ -105,7 +105,8 @@ class Tally:
         self.counts = {name: _Count() for name in names}
         self.last_us = 0
         self._saved = saved
-        # The two differ if a run was killed before it could print its erasures.
+        # A run that was killed between writing the two files has counted commits, but has not
+        # printed their erasures.
         self._reported_ts = min(saved.through, witnessed_ts)
 
     def add(self, link: Link, body: Body) -> None:
@@ -123,13 +124,19 @@ class Tally:
             count.digest = sha256(count.digest + link.hash).digest()
             if is_old:
                 count.old_commits, count.old_digest = count.commits, count.digest
-            # A rule or an erasure is always the first operation of its commit.
-            first = body.operations[0]
-            count.has_had_rule |= first.agent_id == _RULES_AGENT
-            is_reported = link.last <= self._reported_ts and name in self._saved.namespaces
-            if first.key == _ERASURE_KEY and not is_reported:
+            self._note_rules_and_erasures(name, link.last, body)
+
+    def _note_rules_and_erasures(self, name: str, commit_ts: int, body: Body) -> None:
+        count = self.counts[name]
+        is_reported = commit_ts <= self._reported_ts and name in self._saved.namespaces
+        # A node commits these only as the first operation, but a forger can put them anywhere.
+        for operation in body.operations:
+            if operation.namespace != name:
+                continue
+            count.has_had_rule |= operation.agent_id == _RULES_AGENT
+            if operation.key == _ERASURE_KEY and not is_reported:
                 actor, reason, *_ = body.metadata
-                erasure = NewErasure(link.last, first.agent_id, body.user, actor, reason)
+                erasure = NewErasure(commit_ts, operation.agent_id, body.user, actor, reason)
                 count.erasures.append(erasure)
 
 

@@ -3,9 +3,11 @@
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
+from statehouse._verify import Link, body_of
 from statehouse.cli.kept_namespaces import KeptNamespaces
-from statehouse.cli.witness import Witness
+from statehouse.cli.witness import Witness, locked_witness
 
 
 @pytest.fixture
@@ -35,6 +37,23 @@ def test_a_namespace_is_remembered_and_each_erasure_is_listed_once(client, verif
     assert erasure.startswith(f"  ts={client.head().commit_ts}  agent=loan  asked")
     (kept,) = json.loads(verify("-o", "json").out)["witness"]["kept"]
     assert kept == {"namespace": name, "commits": 2, "created": False, "erasures": []}
+
+
+def test_a_forger_cannot_hide_an_erasure_or_a_rule_behind_another_operation(path):
+    names = [
+        ("chats", "other", "\0erased"),
+        ("loans", "loan", "note"),
+        ("loans", "loan", "\0erased"),
+        ("loans", "\0rules", "rule"),
+    ]
+    operations = [(*name, 1, 1, bytes(32)) for name in names]
+    fields = 1, 50, "", b"", 0, ("", "", "", "", [], []), [], operations
+    with locked_witness(path) as witness:
+        tally = KeptNamespaces(witness, ["loans"]).new_tally()
+    tally.add(Link(1, 1, bytes(32), False), body_of(b"\x02" + msgspec.msgpack.encode(fields)))
+    count = tally.counts["loans"]
+    assert [erasure.agent_id for erasure in count.erasures] == ["loan"]
+    assert (count.commits, count.has_had_rule) == (1, True)
 
 
 def test_a_namespace_without_commits_is_refused(client, verify, path):
