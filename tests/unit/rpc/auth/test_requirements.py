@@ -4,7 +4,16 @@ import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.access import User
 from statehouse_server.core.model import Expectation
-from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
+from statehouse_server.core.system_records import (
+    LEASE,
+    Cursor,
+    Erasure,
+    Fork,
+    Label,
+    Lease,
+    Removal,
+    Rule,
+)
 from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.auth.requirements import (
     read_both_agents,
@@ -57,6 +66,12 @@ def test_preconditions_require_read_permission():
         Requirement("read", "default", "secret"),
         Requirement("read", "default", "other"),
     }
+
+
+def test_a_precondition_on_a_lease_requires_permission_to_write_its_agent():
+    condition = expect(LEASE + "lock", Expectation.HELD, 1, agent="secret")
+    txn = transaction(write("k"), preconditions=[condition], sequence=1)
+    assert Requirement("write", "default", "secret") in requirements_of(txn)
 
 
 def test_full_replay_requires_admin_because_it_includes_token_hashes():
