@@ -100,6 +100,7 @@ LAYERS = {
         tests=(
             "tests/frameworks/test_langgraph*.py",
             "tests/frameworks/test_forget_fence.py",
+            "tests/frameworks/test_model_requests_storage.py",
             "tests/unit/integrations/langgraph/test_*.py",
         ),
     ),
@@ -109,6 +110,7 @@ LAYERS = {
             "tests/frameworks/test_forget.py",
             "tests/frameworks/test_forget_writers.py",
             "tests/frameworks/test_forgetting_api.py",
+            "tests/frameworks/test_forget_requests.py",
         ),
     ),
     "erasure": Layer(

@@ -13,7 +13,6 @@ from uuid import uuid4
 import pytest
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import SystemMessage
-from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse._session.session import Session
 from statehouse.cli.main import run
@@ -488,7 +487,10 @@ def test_a_repeat_erases_what_a_running_turn_has_recorded_afterwards(client, bot
     assert not holders(client)
 
 
+@pytest.mark.all_frameworks
 def test_an_import_does_not_take_it_for_an_erased_thread(url, client, tmp_path, monkeypatch):
+    from langgraph.checkpoint.sqlite import SqliteSaver
+
     source = tmp_path / "source.db"
     monkeypatch.setenv("STATEHOUSE_URL", url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)

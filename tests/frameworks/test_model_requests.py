@@ -21,10 +21,9 @@ from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 
 from statehouse import Statehouse
 from tests.frameworks.langgraph_support import graph_of
+from tests.frameworks.logging_provider import API_KEY, LoggingProvider
 from tests.frameworks.model_requests_support import (
-    API_KEY,
     RULES,
-    LoggingProvider,
     bot,
     config_of,
     recorded,

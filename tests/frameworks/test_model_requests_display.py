@@ -20,9 +20,9 @@ from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 
 from statehouse import provenance
 from tests.frameworks.langgraph_support import Model, graph_of
+from tests.frameworks.logging_provider import LoggingProvider
 from tests.frameworks.model_requests_support import (
     RULES,
-    LoggingProvider,
     bot,
     config_of,
     explain,

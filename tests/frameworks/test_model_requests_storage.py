@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from itertools import count
+from uuid import uuid4
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -100,6 +101,7 @@ def test_workers_that_take_turns_store_only_what_is_new(statehouse, cache_bytes)
     assert first > len(RULES) > max(later)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_chains")
 def test_old_chains_are_deleted_a_few_keys_at_a_time_and_stay_readable(statehouse, capsys):
     given = []
@@ -115,6 +117,19 @@ def test_old_chains_are_deleted_a_few_keys_at_a_time_and_stay_readable(statehous
     for step in steps_of(statehouse)[3::2]:
         printed = explain(capsys, "t", "--at", str(step.resume.commit_ts))
         assert "same prompt, tools and settings" in printed
+
+
+@pytest.mark.usefixtures("short_chains")
+def test_a_new_worker_deletes_the_old_chains_that_another_left(statehouse, monkeypatch):
+    monkeypatch.setattr(recorder, "DELETES_MAX", 0)
+    graph = bot(recording(statehouse), prompt=lambda: uuid4().hex * 100, keep=1)
+    say(graph, *"abcde")
+    assert len(chains_of(statehouse)) > 1
+    monkeypatch.setattr(recorder, "DELETES_MAX", 100)
+    newest = max(chains_of(statehouse))
+    say(bot(recording(statehouse), keep=1), "Again")
+    assert min(chains_of(statehouse)) == newest
+    assert texts_of(recorded(statehouse)[-1]) == [RULES, "Again"]
 
 
 @pytest.mark.slow
@@ -138,6 +153,7 @@ def test_retention_trims_old_chains_and_keeps_the_newest(capsys):
         assert list(map(texts_of, read_requests(client, "t"))) == given[-1:]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_chains")
 def test_two_workers_at_once_may_lose_a_record_but_store_no_wrong_one(statehouse):
     both_call = threading.Barrier(2, timeout=60)

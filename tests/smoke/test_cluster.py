@@ -82,6 +82,7 @@ def test_a_restored_backup_replays_the_history_and_takes_writes(nodes, agent_id,
         assert replayed(url, agent_id) == [100, 250, 300]
 
 
+@pytest.mark.extended
 def test_a_replaced_member_receives_the_history(fresh_cluster, agent_id):
     nodes = fresh_cluster()
     with nodes.client(timeout=60) as client:
