@@ -628,6 +628,16 @@ def test_memories_whose_thread_was_erased_are_counted(ctl, client):
     assert gaps_in(ctl(*command, "--memories=tips/expired")) == {}
 
 
+def test_a_memory_that_lost_its_link_is_a_gap_and_that_of_a_script_is_not(client):
+    talk(client, "t", {"user_id": "u1"})
+    chat(client, "expired", "u1", elsewhere="old", is_named=False)
+    client.erase("expired", everything=True, remove=True, timeout=0)
+    StatehouseStore(client).put(("tips",), "policy", {})
+    plan = plan_of(client, "user_id=u1")
+    assert [(gap.kind, gap.names) for gap in plan.gaps] == [("lost-link", ("tips/old",))]
+    assert (plan.unlinked, plan.imported_for_others) == (("tips/policy",), 0)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("remove", [True, False])
 @pytest.mark.parametrize("durability", ["sync", "exit"])

@@ -405,7 +405,6 @@ def test_a_check_proposes_the_requests_of_a_thread_and_not_its_conversation(clie
     assert bot.texts("cyd") == ["Hello", "Noted."]
 
 
-@pytest.mark.slow
 def test_the_requests_of_a_kept_thread_are_proposed_once_it_is_decided(client):
     bot = Bot(client)
     bot.retrieved = EMAIL

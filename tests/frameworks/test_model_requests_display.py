@@ -22,6 +22,7 @@ from statehouse import provenance
 from tests.frameworks.langgraph_support import Model, graph_of
 from tests.frameworks.logging_provider import LoggingProvider
 from tests.frameworks.model_requests_support import (
+    RECORDS,
     RULES,
     bot,
     config_of,
@@ -30,6 +31,7 @@ from tests.frameworks.model_requests_support import (
     scripted,
 )
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.waiting import eventually
 
 ALLERGY = "I am allergic to peanuts."
 DINNER = (ALLERGY, "Which starter?", "Which dessert?")
@@ -242,13 +244,16 @@ def test_a_list_of_messages_with_another_name(saver, capsys):
     assert f"not sent user: {ALLERGY}" in explain(capsys, "t")
 
 
-def test_the_functional_api_is_compared_with_what_it_saved(saver, capsys):
+def test_the_functional_api_is_compared_with_what_it_saved(statehouse, saver, capsys):
     call = task(name="call")(lambda messages: scripted().invoke(messages))
 
     @entrypoint(checkpointer=saver)
     def chat(new, *, previous):
         messages = add_messages(previous or [], new)
+        stored = statehouse.list_keys("t", prefix=RECORDS)
         reply = call(messages[-1:]).result()
+        # The answer's commit could overtake the task's, and `explain` looks no further than it.
+        eventually(lambda: statehouse.list_keys("t", prefix=RECORDS) != stored)
         return entrypoint.final(value=reply, save=[*messages, reply])
 
     for text in DINNER:
