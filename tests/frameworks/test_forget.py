@@ -628,6 +628,15 @@ def test_memories_whose_thread_was_erased_are_counted(ctl, client):
     assert gaps_in(ctl(*command, "--memories=tips/expired")) == {}
 
 
+def test_what_adk_stores_for_the_customer_is_proposed_even_if_it_was_removed(client):
+    state, memory = "google-adk/shop/u1", "google-adk-memory/shop/u1"
+    for agent_id in (state, memory, "google-adk/shop/u11", "google-adk/u1"):
+        client.put(agent_id, "address", EMAIL)
+    client.delete(memory, "address")
+    client.remove_agent(memory)
+    assert sorted(names(plan_of(client, "user_id=u1"), "proposed")) == [memory, state]
+
+
 def test_a_memory_that_lost_its_link_is_a_gap_and_that_of_a_script_is_not(client):
     talk(client, "t", {"user_id": "u1"})
     chat(client, "expired", "u1", elsewhere="old", is_named=False)
