@@ -405,6 +405,16 @@ def test_a_check_proposes_the_requests_of_a_thread_and_not_its_conversation(clie
     assert bot.texts("cyd") == ["Hello", "Noted."]
 
 
+def test_the_requests_of_a_thread_that_is_erased_need_no_decision_of_their_own(client):
+    bot = Bot(client)
+    bot.say("ada")
+    bot.say("bob", "Ada lives in Elm Street")
+    request = ADA | {"check": ["Elm Street"], "erase": ["bob"]}
+    assert forgetting.forget(client, **request, dry_run=True).proposed == ()
+    forgetting.forget(client, **request)
+    assert not holders(client, "Elm Street")
+
+
 def test_the_requests_of_a_kept_thread_are_proposed_once_it_is_decided(client):
     bot = Bot(client)
     bot.retrieved = EMAIL
