@@ -75,7 +75,7 @@ async def _decode_generation(
             turn.records_reads = False
             turn.has_unknown_reads = True
     identity = await _last_identity(client, agent, events)
-    lineage = await client.lineage(agent.agent_id, forks=False)
+    lineage = await client.lineage(agent.agent_id)
     # The agent's ancestry describes this generation only if the fork is among its commits.
     fork = None
     if lineage.ancestry and lineage.ancestry[0].forked_at in keys_by_commit:
