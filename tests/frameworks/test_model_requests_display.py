@@ -22,7 +22,6 @@ from statehouse import provenance
 from tests.frameworks.langgraph_support import Model, graph_of
 from tests.frameworks.logging_provider import LoggingProvider
 from tests.frameworks.model_requests_support import (
-    RECORDS,
     RULES,
     bot,
     config_of,
@@ -244,16 +243,26 @@ def test_a_list_of_messages_with_another_name(saver, capsys):
     assert f"not sent user: {ALLERGY}" in explain(capsys, "t")
 
 
-def test_the_functional_api_is_compared_with_what_it_saved(statehouse, saver, capsys):
+class LateTaskSaver(StatehouseSaver):
+    """Commits the result of each `@task` only after that of the function which called it."""
+
+    def put_writes(self, config, writes, task_id, task_path=""):
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        if task_path.startswith("~__pregel_push"):
+            prefix = f"langgraph/write//{checkpoint_id}/"
+            eventually(lambda: self._clients.blocking.list_keys("t", prefix=prefix))
+        super().put_writes(config, writes, task_id, task_path)
+
+
+@pytest.mark.parametrize("saver_class", [StatehouseSaver, LateTaskSaver])
+def test_the_functional_api_is_compared_with_what_it_saved(statehouse, saver_class, capsys):
+    saver = saver_class(statehouse, record_requests=True)
     call = task(name="call")(lambda messages: scripted().invoke(messages))
 
     @entrypoint(checkpointer=saver)
     def chat(new, *, previous):
         messages = add_messages(previous or [], new)
-        stored = statehouse.list_keys("t", prefix=RECORDS)
         reply = call(messages[-1:]).result()
-        # The answer's commit could overtake the task's, and `explain` looks no further than it.
-        eventually(lambda: statehouse.list_keys("t", prefix=RECORDS) != stored)
         return entrypoint.final(value=reply, save=[*messages, reply])
 
     for text in DINNER:

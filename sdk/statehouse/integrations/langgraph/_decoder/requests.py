@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse.conversations._decoding.source import Source
@@ -15,6 +16,7 @@ from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Placeholder, Step
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of
+from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._format.layout import REQUESTS, unpack_records
 from statehouse.integrations.langgraph._format.requests import (
     DIFFERENCE_KINDS,
@@ -194,12 +196,15 @@ async def read_requests(
 def steps_leading_to(page: Conversation, last: Step | None) -> list[Step]:
     """Return the latest steps of one run, up to and including `last`. None means the page's end."""
     steps: list[Step] = []
-    for step in nested_steps(page.steps):
+    remaining = nested_steps(page.steps)
+    for step in remaining:
         if step.starts_run and step.path == page.path and step.has_input:
             steps.clear()
-        steps.append(step)
         if step is last:
-            break
+            # LangGraph commits concurrently, so a `@task` can follow the function that awaited it.
+            steps += takewhile(lambda later: later.name == CALLED_TASK, remaining)
+            return [*steps, step][-ANSWER_LOOKBACK_STEPS:]
+        steps.append(step)
     return steps[-ANSWER_LOOKBACK_STEPS:]
 
 

@@ -55,6 +55,9 @@ from statehouse.integrations.langgraph._format.layout import (
 INPUT_STEP_SUFFIX: Final = "/input"
 """Ends the id of a step that shows an input which no task wrote to the state."""
 
+CALLED_TASK: Final = "task"
+"""The name of the step of a `@task`, whose own name is not stored."""
+
 _NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
 _CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
@@ -786,7 +789,7 @@ def _name_of(task: Task, transition: Transition) -> str:
     if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
         name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
     elif task.path.startswith(_CALL_PATH_PREFIX):
-        name = "task"
+        name = CALLED_TASK
     elif task.id == _NULL_TASK_ID:
         name = INPUT
     elif not task.path and not name:
