@@ -9,7 +9,8 @@ import pytest
 
 def import_adapter(name):
     package = importlib.import_module(name)
-    return getattr(package, package.__all__[-1])
+    # Some exports need no framework, such as `read_requests`.
+    return [getattr(package, export) for export in package.__all__]
 
 
 @pytest.mark.parametrize(
