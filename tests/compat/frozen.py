@@ -31,10 +31,10 @@ time.time_ns = lambda: real_time_ns() + {offset_ns}
 def releases_since(release: str) -> list[Any]:
     """Return a pytest parameter for each release that has a feature, given the first of them.
 
-    Each release takes a minute, so only the first and the last two are tested on every change.
+    Each release takes a minute, so only the first and the last are tested on every change.
     """
     releases = RELEASES[RELEASES.index(release) :]
-    slow = releases[1:-2]
+    slow = releases[1:-1]
     return [pytest.param(name, marks=pytest.mark.slow if name in slow else ()) for name in releases]
 
 

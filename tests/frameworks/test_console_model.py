@@ -20,6 +20,7 @@ def thread_id(statehouse):
     return next(thread for thread, answer in answers.items() if REWORDED_TEXT in answer)
 
 
+@pytest.mark.slow
 def test_the_model_is_asked_only_on_request_and_its_verdicts_are_guesses(
     statehouse_server, statehouse, thread_id, monkeypatch
 ):

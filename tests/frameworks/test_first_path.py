@@ -109,6 +109,7 @@ def test_the_langgraph_and_console_pages(tmp_path, monkeypatch, capsys):
             console.terminate()
 
 
+@pytest.mark.slow
 def test_the_guide_shows_a_copy_and_keeps_it_current(postgres_database, tmp_path, monkeypatch):
     page = snippets("integrations/importing.md")
     (block,) = [snippet for snippet in page if "./copy" in snippet.code]

@@ -255,6 +255,7 @@ async def test_retention_keeps_the_metadata_and_status(tmp_path, monkeypatch):
         assert len(await find_threads(client, metadata={"user_id": "ada"}, status="waiting")) == 1
 
 
+@pytest.mark.slow
 def test_a_restored_backup_has_the_status_of_its_point(tmp_path):
     directory, backup, restored = (tmp_path / name for name in ("data", "backup", "restored"))
     with Statehouse(directory) as client:
