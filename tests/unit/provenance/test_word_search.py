@@ -3,6 +3,8 @@
 import csv
 import gc
 import json
+import threading
+from unittest.mock import patch
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -228,5 +230,29 @@ def test_an_old_thread_that_goes_on_does_not_hide_the_latest_answer(app, client,
         app.turn(name, say=WRONG)
     app.turn("dee", question, say=WRONG)
     app.turn("cy", "Thanks")
+    (source,) = trace(client, WORDS, thread="ada", search_limit=2).likely_sources
+    assert source.latest_answer.user == "user-dee"
+
+
+def test_an_answer_that_was_committed_before_its_checkpoint_keeps_its_place(app, client):
+    saver = app.saver
+    put, put_writes = saver.put, saver.put_writes
+    has_answer = threading.Event()
+
+    def put_after_the_answer(*args):
+        assert has_answer.wait(60)
+        return put(*args)
+
+    def put_writes_and_tell(config, writes, *args):
+        put_writes(config, writes, *args)
+        if WRONG in str(writes):
+            has_answer.set()
+
+    app.turn("ada", say=WRONG)
+    # LangGraph saves in the background, so a busy machine can produce this order.
+    with patch.multiple(saver, put=put_after_the_answer, put_writes=put_writes_and_tell):
+        app.turn("ben", say=WRONG)
+    for name in ("cy", "dee"):
+        app.turn(name, say=WRONG)
     (source,) = trace(client, WORDS, thread="ada", search_limit=2).likely_sources
     assert source.latest_answer.user == "user-dee"

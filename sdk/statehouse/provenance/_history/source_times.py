@@ -57,11 +57,11 @@ async def _moments_of(
 ) -> dict[Agent, list[tuple[datetime, int]]]:
     """Return a time and a commit_ts for the first and the last match in each thread's graphs.
 
-    The time is in the id of the checkpoint that was the newest when the match was written. The
-    threads of other frameworks have no such id, so they come last, in the order of their commits.
+    The time is in the id of the checkpoint that the match was written for. The threads of other
+    frameworks have no such id, so they come last, in the order of their commits.
     """
     # An import copies one graph after the other, so commits are in order only within a graph.
-    commits: dict[tuple[Agent, str], list[int]] = {}
+    by_graph: dict[tuple[Agent, str], list[Read]] = {}
     for agent, versions in matches.items():
         # A key with messages is rewritten as the thread goes on. Only its first match counts, or
         # an old answer would seem as recent as the customer's last "Thanks".
@@ -70,18 +70,27 @@ async def _moments_of(
             if version.key.startswith(_KEYS_OF_A_GRAPH) and version.key not in seen_keys:
                 seen_keys.add(version.key)
                 graph = version.key.split("/")[2]
-                commits.setdefault((agent, graph), []).append(version.commit_ts)
+                by_graph.setdefault((agent, graph), []).append(version)
     points = []
-    for (agent, graph), in_graph in commits.items():
-        points += [(agent, graph, commit_ts) for commit_ts in {min(in_graph), max(in_graph)}]
+    for (agent, graph), in_graph in by_graph.items():
+        points += [(agent, graph, version) for version in {in_graph[0], in_graph[-1]}]
 
-    queries = [Get(agent.agent_id, layout.NEWEST + graph, at=at) for agent, graph, at in points]
+    queries = [
+        Get(agent.agent_id, layout.NEWEST + graph, at=version.commit_ts)
+        for agent, graph, version in points
+    ]
     rows = await Source(client, "", 0).versions(queries)
     moments: dict[Agent, list[tuple[datetime, int]]] = {}
-    for (agent, _, commit_ts), row in zip(points, rows, strict=True):
-        time = None if isinstance(row, Placeholder) else layout.time_of_id(str(row.value))
+    for (agent, _, version), newest in zip(points, rows, strict=True):
+        if version.key.startswith(layout.WRITES):
+            # LangGraph commits in the background, so a task's writes may precede their checkpoint.
+            # The newest checkpoint is then that of an earlier turn, or there is none.
+            _, _, checkpoint_path = version.key.removeprefix(layout.WRITES).partition("/")
+            time = layout.time_of_id(checkpoint_path.partition("/")[0])
+        else:
+            time = None if isinstance(newest, Placeholder) else layout.time_of_id(str(newest.value))
         if time is not None:
-            moments.setdefault(agent, []).append((time, commit_ts))
+            moments.setdefault(agent, []).append((time, version.commit_ts))
     for agent, versions in matches.items():
         if agent not in moments:
             moments[agent] = [(time_order(None), version.commit_ts) for version in versions]
