@@ -3,7 +3,7 @@
 from langchain_core.messages import AIMessage, SystemMessage
 from statehouse.cli import main
 from statehouse.integrations.langgraph import read_requests
-from statehouse.integrations.langgraph._decoder.requests import nested_steps
+from statehouse.integrations.langgraph._decoder.requests import steps_by_end
 
 from statehouse import conversations
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -43,7 +43,7 @@ def bot(saver, model=None, *, prompt=lambda: RULES, keep=1000):
 
 
 def steps_of(client, thread="t"):
-    return list(nested_steps(conversations.read(client, thread).all_steps))
+    return list(steps_by_end(conversations.read(client, thread).all_steps))
 
 
 def recorded(client, thread="t", **options):

@@ -17,8 +17,8 @@ from statehouse.integrations.langgraph._decoder.requests import (
     StepRecord,
     answering_step,
     has_records,
-    nested_steps,
     read_step_record,
+    steps_by_end,
     steps_leading_to,
 )
 
@@ -111,7 +111,7 @@ class ThreadRequests:
         for run in self._page.runs[-1:]:
             if run.status == "failed":
                 # The other tasks of a failed step are cancelled, and count as failed too.
-                failed = [step for step in nested_steps(run.steps) if step.status == "failed"]
+                failed = [step for step in steps_by_end(run.steps) if step.status == "failed"]
                 causes = [step for step in failed if not step.error.startswith("CancelledError")]
                 return next(iter(causes or failed), None)
         return None
@@ -130,7 +130,7 @@ class ThreadRequests:
         for step, record in found.records:
             if notice := _earlier_calls_notice(record):
                 yield notice
-            removed = request_summary.removed_before(nested_steps(self._page.steps), step)
+            removed = request_summary.removed_before(steps_by_end(self._page.steps), step)
             summaries += [request_summary.summary_of(call, removed) for call in record.calls]
         for summary in summaries:
             start = "given to " if summary.is_readable else ""

@@ -15,8 +15,8 @@ from statehouse.integrations.langgraph._decoder import request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, CallSummary
 from statehouse.integrations.langgraph._decoder.requests import (
     has_records,
-    nested_steps,
     read_step_record,
+    steps_by_end,
 )
 
 
@@ -51,7 +51,7 @@ def read_panel(
         notice = request_summary.missing_notice(
             record, thread_has_records=has_records(client, agent_id)
         )
-    removed = request_summary.removed_before(nested_steps(steps), step)
+    removed = request_summary.removed_before(steps_by_end(steps), step)
     calls = tuple(request_summary.summary_of(call, removed) for call in record.calls)
     return RequestsPanel(calls, record.earlier_count, record.traceback, notice)
 

@@ -196,7 +196,7 @@ async def read_requests(
 def steps_leading_to(page: Conversation, last: Step | None) -> list[Step]:
     """Return the latest steps of one run, up to and including `last`. None means the page's end."""
     steps: list[Step] = []
-    remaining = nested_steps(page.steps)
+    remaining = steps_by_end(page.steps)
     for step in remaining:
         if step.starts_run and step.path == page.path and step.has_input:
             steps.clear()
@@ -208,11 +208,11 @@ def steps_leading_to(page: Conversation, last: Step | None) -> list[Step]:
     return steps[-ANSWER_LOOKBACK_STEPS:]
 
 
-def nested_steps(steps: Iterable[Step]) -> Iterator[Step]:
+def steps_by_end(steps: Iterable[Step]) -> Iterator[Step]:
     """Yield steps in the order in which they ended: each follows those of its subgraphs."""
     for step in steps:
         for subgraph in step.subgraphs:
-            yield from nested_steps(subgraph.steps)
+            yield from steps_by_end(subgraph.steps)
         yield step
 
 
@@ -222,7 +222,7 @@ def answering_step(page: Conversation) -> Step | None:
     if not answers:
         return None
     answer = answers[-1]
-    for step in nested_steps(page.steps):
+    for step in steps_by_end(page.steps):
         # A subgraph's caller repeats the message, and a guardrail may edit it.
         has_answer = answer.id and any(message.id == answer.id for message in step.messages)
         if has_answer or step.id == answer.step_id:
