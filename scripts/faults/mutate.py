@@ -100,6 +100,7 @@ LAYERS = {
         tests=(
             "tests/frameworks/test_langgraph*.py",
             "tests/frameworks/test_forget_fence.py",
+            "tests/frameworks/test_correction.py",
             "tests/frameworks/test_model_requests_storage.py",
             "tests/unit/integrations/langgraph/test_*.py",
         ),

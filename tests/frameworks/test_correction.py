@@ -4,7 +4,6 @@ import operator
 from typing import Annotated, TypedDict
 
 import pytest
-from deepagents import create_deep_agent
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langgraph.channels import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
@@ -12,7 +11,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.types import Command, interrupt
-from langmem.short_term import RunningSummary
 from statehouse.integrations.langgraph import (
     StatehouseSaver,
     ThreadCorrection,
@@ -24,6 +22,7 @@ from statehouse.models import Grant
 from statehouse import InvalidRequestError, conversations
 from tests.frameworks.langgraph_support import Model, graph_of
 from tests.helpers.commits import commits_after
+from tests.helpers.selection import extended
 
 FIX = {"365 days": "30 days"}
 THREAD = {"configurable": {"thread_id": "t"}}
@@ -43,6 +42,7 @@ CHANNELS = {
     "delta-append": lambda: DeltaChannel(lambda old, batches: sum(batches, old)),
     "transcript": lambda: TranscriptChannel(list),
 }
+SAMPLED_CHANNELS = ["by-id", "delta", *extended(["append", "delta-append", "transcript"])]
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def texts(graph, config=THREAD):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("channel", CHANNELS)
+@pytest.mark.parametrize("channel", SAMPLED_CHANNELS)
 async def test_a_corrected_thread_answers_and_its_history_is_kept(
     statehouse, saver, channel, is_async
 ):
@@ -100,7 +100,7 @@ async def test_a_corrected_thread_answers_and_its_history_is_kept(
     assert stored.steps[1].messages[0].text == "365 days, not 1365 days"
 
 
-@pytest.mark.parametrize("channel", CHANNELS)
+@pytest.mark.parametrize("channel", SAMPLED_CHANNELS)
 @pytest.mark.parametrize("run_commits", ["before", "after"])
 def test_a_concurrent_turn_is_never_lost(statehouse, saver, channel, run_commits, monkeypatch):
     graph, other = bot(saver, channel, []), bot(StatehouseSaver(statehouse), channel, [])
@@ -154,7 +154,10 @@ def test_busy_threads_are_skipped(statehouse, saver):
     assert texts(graph) == ["365 days"]
 
 
+@pytest.mark.all_frameworks
 def test_blocks_tools_and_summaries_are_corrected_and_the_rest_is_reported(saver):
+    from langmem.short_term import RunningSummary
+
     class State(MessagesState):
         summary: str
         context: dict
@@ -204,7 +207,10 @@ def test_an_entrypoints_previous_value_is_corrected(saver):
     assert chat.invoke("next", THREAD) == ["30 days"]
 
 
+@pytest.mark.all_frameworks
 def test_a_deep_agents_model_sees_the_correction(saver):
+    from deepagents import create_deep_agent
+
     prompts = []
     model = Model(reply=lambda messages: prompts.append(messages) or AIMessage("365 days"))
     agent = create_deep_agent(model, checkpointer=saver)
@@ -222,6 +228,7 @@ def test_bad_arguments_are_rejected(saver):
             correct_threads(*arguments)
 
 
+@pytest.mark.extended
 def test_a_thread_that_the_user_may_only_read_is_skipped(secure_cluster):
     def graph_for(client):
         builder = StateGraph(MessagesState).add_node("idle", lambda _: None).add_edge(START, "idle")

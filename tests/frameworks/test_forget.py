@@ -45,6 +45,7 @@ from statehouse import (
     InvalidRequestError,
     NotFoundError,
     Statehouse,
+    StatehouseError,
     TransactionAbortedError,
 )
 from statehouse import _memories as memories
@@ -431,17 +432,29 @@ def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
     assert names(plan_of(client, f"user_id={user}"), "selected") == ["chat/c", "deleted", "pruned"]
 
 
-def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch):
+@pytest.mark.parametrize("name", ["user_id", "customer"])
+def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch, name):
+    """The process that prunes does not know that `customer` names a user."""
     monkeypatch.setattr(retagging, "_COPIES_PER_COMMIT", 2)
     users = [f"u{number}" for number in range(80)]
-    talk(client, "t", {})
-    with client.begin_transaction() as tx:
-        for user in users:
-            tx.update_attributes("t", add={"user_id": user})
-    talk(client, "t", {})
+    with monkeypatch.context() as writer:
+        writer.setenv("STATEHOUSE_USER_METADATA", name)
+        talk(client, "t", {name: users[0]})
+        with client.begin_transaction() as tx:
+            for user in users:
+                tx.update_attributes("t", add={name: user})
+        talk(client, "t", {})
     StatehouseSaver(client, erase_on_delete=True).prune(["t"])
-    (thread,) = client.tooling.attribute_history(agent_id="t", names=["user_id"])
-    assert sorted(thread.values["user_id"]) == sorted(users)
+    (thread,) = client.tooling.attribute_history(agent_id="t", names=[name])
+    assert sorted(thread.values[name]) == sorted(users)
+
+
+def test_a_thread_is_found_under_any_of_the_names_for_a_user(client):
+    talk(client, "other-name", {"langfuse_user_id": "u1"})
+    talk(client, "other-user", {"langfuse_user_id": "u2"})
+    talk(client, "by-ticket", {"ticket": "7"})
+    assert names(plan_of(client, "user_id=u1"), "selected") == ["other-name"]
+    assert names(plan_of(client, "ticket=7"), "selected") == ["by-ticket"]
 
 
 def test_other_filters_match_only_the_latest_run_of_a_graph(client):
@@ -862,6 +875,28 @@ def test_other_customers_data_costs_no_calls(client, monkeypatch):
         StatehouseSaver(client).delete_thread(other)
         talk(client, f"anonymous-{other}", {})
     assert calls_to_forget("2") == alone
+
+
+@pytest.mark.parametrize(
+    ("confirmed", "message"), [([], "^no leader$"), (["a"], "^erased a; then .*no leader")]
+)
+def test_an_error_says_what_was_erased_before_it(client, confirmed, message):
+    def fail_while_verifying(step):
+        if step.startswith("Verifying"):
+            raise StatehouseError("no leader")
+
+    chat(client, "a", "u1")
+    with pytest.raises(StatehouseError, match=message):
+        forget_now(client, progress=fail_while_verifying, confirmed=confirmed)
+
+
+def test_a_removed_thread_with_a_name_like_the_customers_memories_is_not_passed_over(client):
+    talk(client, "mine", {"user_id": "u1"})
+    talk(client, "chats/u1", {"user_id": "u2"})
+    StatehouseSaver(client).delete_thread("chats/u1")
+    with pytest.raises(InvalidRequestError, match="chats/u1 is not proposed"):
+        forget_now(client, replace(U1, erase=frozenset({"chats/u1"})))
+    assert threads_in(client) == ["mine"]
 
 
 class InterruptionError(Exception):

@@ -387,6 +387,20 @@ async def test_retention_does_not_blur_a_deletion_and_an_erasure(tmp_path, monke
     assert len(notes) == (2 if how == "delete" else 0)
 
 
+def test_a_first_run_stores_no_memory_after_its_erased_thread_was_started_again(client):
+    bot = Bot(client)
+
+    def start_again_and_remember():
+        bot.remove()
+        Context().run(Bot(client).say, "Hello")
+        bot.store.put(("memories",), "late", {"text": SECRET})
+
+    bot.meanwhile = start_again_and_remember
+    with pytest.raises(ThreadDeletedError):
+        bot.say(SECRET)
+    assert bot.store.get(("memories",), "late") is None
+
+
 def test_a_run_does_not_continue_a_deleted_thread_whose_agent_has_other_keys(client):
     bot = Bot(client)
     bot.say(SECRET)

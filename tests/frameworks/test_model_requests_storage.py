@@ -70,6 +70,19 @@ def test_recording_adds_no_commit(statehouse, durability):
     assert len(recorded(statehouse)) == 2
 
 
+def test_a_record_keeps_each_call_of_a_node_and_what_was_not_sent(statehouse, capsys):
+    given = []
+    model = scripted(given)
+
+    def draft_and_check(state):
+        draft = model.invoke(["Write a draft.", state["messages"][-1]])
+        return {"messages": [model.invoke(["Check the draft.", draft])]}
+
+    say(graph_of(draft_and_check, checkpointer=recording(statehouse)), "No peanuts!", "A dessert?")
+    assert [texts_of(request) for request in recorded(statehouse)] == given
+    assert "not sent user: No peanuts!" in explain(capsys, "t")
+
+
 async def test_a_record_shares_the_group_commit_of_its_task(statehouse):
     async with AsyncStatehouse() as client:
         graph = bot(recording(client))

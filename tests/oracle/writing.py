@@ -88,11 +88,9 @@ def transaction(
     )
 
 
-def submission(txn, *, born_at=0, acknowledged=0, user="", idempotency_key=None):
+def submission(txn, *, born_at=0, acknowledged=0, user="", **fields):
     encoded = codec.encode_transaction(txn)
-    return codec.encode_submission(
-        Submission(born_at, acknowledged, encoded, user, idempotency_key=idempotency_key)
-    )
+    return codec.encode_submission(Submission(born_at, acknowledged, encoded, user, **fields))
 
 
 def entry_body(*submissions, at_us=START_US, erases=False, trims=False):
@@ -106,7 +104,9 @@ class Writer:
         self.client = client
         self.sequence = 0
 
-    def submit(self, *operations, preconditions=(), acknowledged=0, born_at=0, **options):
+    def submit(
+        self, *operations, preconditions=(), acknowledged=0, born_at=0, read_at=0, **options
+    ):
         self.sequence += 1
         txn = transaction(
             *operations,
@@ -115,4 +115,4 @@ class Writer:
             preconditions=preconditions,
             **options,
         )
-        return submission(txn, born_at=born_at, acknowledged=acknowledged)
+        return submission(txn, born_at=born_at, acknowledged=acknowledged, read_at=read_at)

@@ -151,6 +151,15 @@ def test_role_must_exist_before_it_is_assigned():
         assert not list(view.namespaces())
 
 
+def test_an_assigned_role_can_be_changed_and_a_user_with_its_name_removed():
+    users = User("ada", ("billing",)), User("billing")
+    cluster = Cluster(ADMIN, Role("billing", (Grant(("read",)),)), *users)
+    for record in (Role("billing", (Grant(("write",)),)), User("billing", deleted=True)):
+        submission = cluster.writer.submit(system_operation(record))
+        ((result,),) = cluster.store.apply(entry_body(submission))
+        assert isinstance(result, Committed), record
+
+
 def test_assigned_role_cannot_be_removed():
     billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster(ADMIN, billing, User("ada", ("billing",)))

@@ -224,3 +224,20 @@ def test_the_size_limit_of_a_range_check_does_not_depend_on_batching(
     for batch in [entries] if is_one_batch else [[entry] for entry in entries]:
         *_, (result,) = log.store.apply(*batch)
     assert isinstance(result, Committed) == is_committed
+
+
+def test_a_version_that_was_read_before_a_fork_replaced_the_agent_is_outdated(log):
+    log.commit(write("k", agent="b"))
+    read_before = log.commit(write("k", agent="b"))
+    log.commit(system_operation(Removal(), agent="b"))
+    # The fork has version 2 of k, as the removed agent had.
+    forked_at = log.commit(system_operation(Fork("a", LAST), agent="b"))
+    read_later = log.commit(write("k", agent="other"))
+
+    def rejection(read_at):
+        expected = [version_is("k", 2, agent="b")]
+        return log.rejection(write("k", agent="result"), preconditions=expected, read_at=read_at)
+
+    assert rejection(read_before) == Reason.CONFLICT
+    assert rejection(forked_at) is None
+    assert rejection(read_later) is None

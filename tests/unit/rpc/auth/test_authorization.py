@@ -125,6 +125,13 @@ def test_reading_an_agent_does_not_allow_writing_it():
     assert not may_commit(caller)
 
 
+def test_a_merge_label_needs_permission_to_read_its_source_but_an_ordinary_key_does_not():
+    caller = caller_with(Grant(("read", "write"), "default", "a", exact=True))
+    assert not may_commit(caller, system_operation(Label("merged/b", 1)))
+    assert may_commit(caller, system_operation(Label("merged/b", 0)))
+    assert may_commit(caller, write("merged/b"), ranges=[read_range("")])
+
+
 def test_every_part_of_a_transaction_is_authorized():
     caller, own = caller_with(Grant(("read", "write"), "default", "a", exact=True)), write("k")
     assert may_commit(caller, own)

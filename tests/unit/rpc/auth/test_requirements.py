@@ -1,5 +1,7 @@
 """The permissions that each method and each operation requires."""
 
+from types import SimpleNamespace
+
 import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.access import User
@@ -14,6 +16,7 @@ from statehouse_server.core.system_records import (
     Removal,
     Rule,
 )
+from statehouse_server.rpc.auth import requirements as declared
 from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.auth.requirements import (
     read_both_agents,
@@ -23,7 +26,9 @@ from statehouse_server.rpc.auth.requirements import (
 )
 
 from tests.oracle.writing import (
+    add,
     append,
+    attach,
     delete,
     expect,
     read_range,
@@ -39,6 +44,8 @@ from tests.oracle.writing import (
         (write("k"), ["write default/a"]),
         (delete("k"), ["write default/a"]),
         (append("k"), ["write default/a"]),
+        (add("k", 1), ["write default/a", "read default/a"]),
+        (attach("k", b"1", b"2"), ["write default/a", "read default/a"]),
         (system_operation(Label("l", 1)), ["write default/a"]),
         (system_operation(Lease("l", "me", 10**7)), ["write default/a"]),
         (system_operation(Fork("secret", 1)), ["write default/a", "read default/secret"]),
@@ -72,6 +79,52 @@ def test_a_precondition_on_a_lease_requires_permission_to_write_its_agent():
     condition = expect(LEASE + "lock", Expectation.HELD, 1, agent="secret")
     txn = transaction(write("k"), preconditions=[condition], sequence=1)
     assert Requirement("write", "default", "secret") in requirements_of(txn)
+
+
+def test_a_precondition_on_a_cursor_requires_nothing_more():
+    cursor = system_operation(Cursor("c", 1, "a"))
+    condition = expect(cursor.key, Expectation.VERSION, 1, agent=cursor.agent_id)
+    txn = transaction(cursor, preconditions=[condition], sequence=1)
+    assert list(map(str, requirements_of(txn))) == ["read default/a"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"agent_id": "a"}, "read ns/a"),
+        ({}, "read ns/*"),
+        # A proof names the keys of every agent in the transaction.
+        ({"agent_id": "a", "with_proof": True}, "read everything"),
+        ({"agent_id": "a", "proof_only": True}, "read everything"),
+    ],
+)
+def test_a_replay_requires_permission_for_all_that_it_shows(fields, expected):
+    request = state_pb2.ReplayRequest(namespace="ns", **fields)
+    assert list(map(str, read_events(request))) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("requires", "agent_id", "expected"),
+    [
+        (declared.read_agent, "a", ["read ns/a"]),
+        (declared.read_agent_or_all, "a", ["read ns/a"]),
+        (declared.read_agent_or_all, "", ["read ns/*"]),
+        (declared.read_agent_if_named, "a", ["read ns/a"]),
+        (declared.read_agent_if_named, "", []),
+        (declared.read_agent_prefix, "", ["read ns/pre*"]),
+        (declared.read_namespace, "a", ["read ns/*"]),
+        (declared.read_impact_targets, "a", ["read ns/a", "read ns/secret"]),
+        (declared.read_queries, "a", ["read other/secret"]),
+        (declared.write_agent, "a", ["write ns/a"]),
+        (declared.write_namespace, "a", ["write ns/*"]),
+    ],
+)
+def test_permissions_required_by_requests(requires, agent_id, expected):
+    others = [SimpleNamespace(namespace="other", agent_id="secret")]
+    request = SimpleNamespace(
+        namespace="ns", agent_id=agent_id, prefix="pre", also=others, queries=others
+    )
+    assert list(map(str, requires(request))) == expected
 
 
 def test_full_replay_requires_admin_because_it_includes_token_hashes():
