@@ -1,5 +1,6 @@
 """Skips tests whose prerequisites are missing, except in CI, where they fail."""
 
+import functools
 import os
 from importlib.util import find_spec
 from pathlib import Path
@@ -47,4 +48,9 @@ def skip_file_without(
 
 
 def _missing(packages: list[str]) -> list[str]:
-    return [package for package in packages if find_spec(package) is None]
+    return [package for package in packages if not _is_installed(package)]
+
+
+@functools.cache
+def _is_installed(package: str) -> bool:
+    return find_spec(package) is not None

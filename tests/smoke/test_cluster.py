@@ -33,7 +33,10 @@ def replayed(url, agent_id):
     return [json.loads(line)["operations"][0]["value"] for line in lines]
 
 
-@pytest.mark.parametrize("idle_after_s", [0.0, math.inf], ids=["idle", "busy"])
+@pytest.mark.parametrize(
+    "idle_after_s",
+    [pytest.param(0.0, id="idle", marks=pytest.mark.extended), pytest.param(math.inf, id="busy")],
+)
 def test_a_client_commits_once_after_its_leader_dies(nodes, agent_id, monkeypatch, idle_after_s):
     # The client checks an idle connection first, but sends at once on one that it has just used.
     monkeypatch.setattr(channel, "CONNECTED_S", idle_after_s)

@@ -86,6 +86,7 @@ def test_follower_rejects_commands_but_serves_reads(cluster: Cluster) -> None:
     assert known_leader.client_address == f"client-of-{leader.name}"
 
 
+@pytest.mark.extended
 def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, disk_reserve_bytes=1)
     cluster.settle()
@@ -106,6 +107,7 @@ def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
     cluster.close()
 
 
+@pytest.mark.extended
 def test_reads_are_served_while_every_disk_is_busy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,6 +160,7 @@ def _hung_raft_threads(*nodes: Node) -> Iterator[None]:
         resume.set()
 
 
+@pytest.mark.extended
 def test_read_needs_no_raft_thread(cluster: Cluster) -> None:
     _suppress_elections(cluster)
     _await_read_links(cluster)
@@ -222,6 +225,7 @@ def test_leadership_is_transferred_on_request_and_on_shutdown(cluster: Cluster) 
     assert cluster.leader().name != target
 
 
+@pytest.mark.extended
 def test_transfer_to_an_unknown_or_disconnected_node_is_rejected(cluster: Cluster) -> None:
     leader = cluster.leader()
     with pytest.raises(MembershipRejectedError, match="n9 is not one of the other members"):
@@ -270,6 +274,7 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
     cluster.close()
 
 
+@pytest.mark.extended
 def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> None:
     for name in ("n4", "n5"):
         newcomer = cluster.join(name)
@@ -341,6 +346,7 @@ def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Clust
     eventually(lambda: newcomer.machine.words == ["on"], description="n4 replicates")
 
 
+@pytest.mark.extended
 def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluster: Cluster) -> None:
     leader = cluster.leader()
     lagging, removed_name = sorted({"n1", "n2", "n3"} - {leader.name})

@@ -63,6 +63,7 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
     assert cluster.leader().machine.levels[-1] == NEW
 
 
+@pytest.mark.extended
 def test_required_level_is_reached_without_an_absent_member(cluster: Cluster) -> None:
     for name in cluster.nodes.copy():
         cluster.kill(name)
@@ -74,6 +75,7 @@ def test_required_level_is_reached_without_an_absent_member(cluster: Cluster) ->
     assert cluster.leader().machine.levels == [NEW]
 
 
+@pytest.mark.extended
 def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
     for name in cluster.nodes.copy():
         restart(cluster, name, NEW)
@@ -100,6 +102,7 @@ def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
     eventually(is_rejected, description="n4 is rejected")
 
 
+@pytest.mark.extended
 def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Cluster) -> None:
     cluster.kill("n3")
     for name in ("n1", "n2"):
@@ -123,6 +126,7 @@ def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Clust
     eventually(lambda: cluster.nodes["n3"].machine.words == words, description="n3 has caught up")
 
 
+@pytest.mark.extended
 def test_removing_outdated_member_raises_level(cluster: Cluster) -> None:
     cluster.kill("n3")
     for name in ("n1", "n2"):

@@ -128,11 +128,13 @@ class TestFindingTheLeader:
         threading.Timer(0.5, fake.elect, [fake.nodes[1]]).start()
         assert client.get_state("a", "k").value == 1
 
+    @pytest.mark.extended
     def test_read_without_a_leader_fails_with_a_clear_error(self, short_timeout_client, fake):
         fake.elect(None)
         with pytest.raises(NoLeaderError, match=r"gave up after \d\.\d s and \d+ attempts"):
             short_timeout_client.get_state("a", "k")
 
+    @pytest.mark.extended
     def test_a_hint_to_a_dead_leader_does_not_spin(self, short_timeout_client, fake):
         fake.nodes[0].stop()
         with pytest.raises(UnavailableError):
@@ -146,6 +148,7 @@ class TestFindingTheLeader:
         # The node would stay silent for the client's entire timeout.
         assert client.get_state("a", "k").value == 1
 
+    @pytest.mark.extended
     def test_hints_to_an_unresponsive_leader_are_not_followed(self, client, fake):
         put(client)
         stalled_leader, *followers = fake.nodes
@@ -175,6 +178,7 @@ class TestNoReachableNode:
         assert str(raised.value).count("no connection to 127") == 2
         assert str(raised.value).count("is statehoused running there") == 1
 
+    @pytest.mark.extended
     def test_reads_raise_connection_error(self, unreachable_client):
         for read in (
             lambda: unreachable_client.get_state("a", "k"),
@@ -189,6 +193,7 @@ class TestNoReachableNode:
             put(unreachable_client)
         assert isinstance(caught.value.cause, NoConnection)
 
+    @pytest.mark.extended
     def test_wrong_address_is_reported_long_before_the_timeout(self, connect, unreachable_client):
         with connect("127.0.0.1:1", timeout=60) as client:
             started_s = time.monotonic()
@@ -309,6 +314,7 @@ class TestExactlyOnce:
         assert tx.commit() == 2
         assert set(fake.state.executed.values()) == {1}
 
+    @pytest.mark.extended
     def test_rejection_until_the_deadline_is_a_retryable_abort(
         self, short_timeout_client, fake, monkeypatch
     ):
@@ -341,6 +347,7 @@ class TestExactlyOnce:
             put(client)
         assert isinstance(caught.value.cause, StorageFullError)
 
+    @pytest.mark.extended
     def test_a_cluster_down_after_the_first_commit_is_a_definite_abort(
         self, short_timeout_client, fake
     ):

@@ -25,6 +25,7 @@ def follower(cluster: Cluster) -> str:
     return next(name for name in cluster.nodes if name != cluster.leader().name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("while_running", [False, True])
 def test_restored_copy_stops_with_safe_advice(
     cluster: Cluster, tmp_path: Path, while_running: bool
@@ -88,6 +89,7 @@ def test_copy_of_leader_is_detected_by_missing_entries(cluster: Cluster, tmp_pat
     cluster.kill(name)
 
 
+@pytest.mark.extended
 def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "nodes", 1)
     cluster.commit("first")
@@ -109,6 +111,7 @@ def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) 
     cluster.close()
 
 
+@pytest.mark.extended
 def test_second_process_is_rejected_and_logged_on_both_sides(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -133,6 +136,7 @@ def test_second_process_is_rejected_and_logged_on_both_sides(
     second.stop()
 
 
+@pytest.mark.extended
 def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
     joiner = cluster.join("n4")
     eventually(lambda: joiner.consensus._components, description="n4 waits")
