@@ -166,8 +166,10 @@ def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, ca
         ("Which dessert?", lambda text: f"Question: {text}", "quoted user: Which dessert?"),
         ('Is "crème" in it, please?', lambda text: json.dumps([text]), "quoted user: Is"),
         ("vegan", lambda _: [SystemMessage("We are vegan."), "Go on."], "not sent user: vegan"),
+        ("no", lambda _: "Say so if you do not know.", "not sent user: no"),
+        ("no", lambda text: f"You do not know. They said: {text}.", "quoted user: no"),
     ],
-    ids=["template", "json", "chance"],
+    ids=["template", "json", "chance", "part of a word", "whole word"],
 )
 def test_a_question_inside_another_message(saver, capsys, question, request_of, expected):
     def answer(state):

@@ -5,6 +5,7 @@ This happens when the call is recorded, because a reader could not do it later: 
 """
 
 import json
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from os.path import commonprefix
@@ -210,7 +211,7 @@ def _split_quoted(
     for index, content in enumerate(missing):
         is_quoted = is_long_quoted.get(index)
         if is_quoted is None:
-            is_quoted = _is_quoted(content.text, text_for_short)
+            is_quoted = _is_quoted_as_words(content.text, text_for_short)
         (quoted if is_quoted else not_sent).append(content)
     return quoted, not_sent
 
@@ -221,6 +222,15 @@ def _is_quoted(message_text: str, text: str) -> bool:
     if not start or not _has_line(text, start):  # This settles nearly all messages.
         return False
     return all(_has_line(text, line.strip()) for line in message_text.splitlines())
+
+
+def _is_quoted_as_words(short_text: str, text: str) -> bool:
+    """Return whether a text quotes a short message, and not just as "know" has "no" in it."""
+    words = short_text.strip()
+    if words and words in text:
+        # Only Latin letters and digits continue a word, because Chinese has no spaces.
+        return re.search(rf"(?<![A-Za-z0-9]){re.escape(words)}(?![A-Za-z0-9])", text) is not None
+    return _is_quoted(short_text, text)
 
 
 def _has_line(text: str, line: str) -> bool:
