@@ -181,7 +181,12 @@ def draw_mutants(layer: Layer, rng: random.Random) -> Iterator[Mutant]:
         if is_in_annotation(sources[path], start):
             continue
         earlier = sum(len(list(operator.mutation_positions(node))) for node in nodes[path][:index])
-        mutated = mutate_code(sources[path], operator, earlier + number)
+        try:
+            mutated = mutate_code(sources[path], operator, earlier + number)
+            ast.parse(mutated)
+        except (AttributeError, SyntaxError):
+            # Cosmic Ray cannot replace a dotted name in `except`, and may write `not x := y`.
+            continue
         yield Mutant(path, start[0], sources[path], mutated)
 
 

@@ -85,6 +85,7 @@ def quickstart(tmp_path):
         yield process
 
 
+@pytest.mark.slow
 def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     lines = quickstart.communicate()[0].splitlines()
     assert quickstart.returncode == 0
