@@ -10,11 +10,10 @@ from statehouse import Statehouse, TransactionAbortedError
 from tests.helpers.machines import Machines
 from tests.helpers.waiting import eventually
 
-# The second test continues with the cluster of the first.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("backup guide")]
+pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def machines(tmp_path_factory):
     hosts = Machines(tmp_path_factory.mktemp("machines"))
     hosts.replacements |= {"s3://backups/prod/erasures": "erasures.jsonl", "s3://backups/prod/": ""}
@@ -22,7 +21,13 @@ def machines(tmp_path_factory):
     hosts.kill(*hosts.pids())
 
 
-def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
+@pytest.mark.timeout(600)
+def test_a_walk_through_the_guides(machines, monkeypatch):
+    scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch)
+    make_the_old_clusters_survivor_a_new_cluster(machines)
+
+
+def scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     machines.run_section("Growing from one node to three")
     with machines.client() as client:
         assert client.get_state("scout", "goal").value == "water"
@@ -92,7 +97,7 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         assert [member.name for member in client.cluster.status().members] == ["n1"]
 
 
-def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
+def make_the_old_clusters_survivor_a_new_cluster(machines):
     machines.run(f"statehousectl erasures log --url {machines.nodes[1].client_address}")
     machines.replacements["/var/backups/statehouse/erasures"] = "log"
     machines.kill(*machines.pids()[-2:])
