@@ -132,8 +132,8 @@ def test_windows_job_of_the_workflow(tmp_path):
     (command,) = [step["run"] for step in job["steps"] if "-m pytest" in step.get("run", "")]
     # Other packages' plugins would take the simulation for the real system.
     plugins = "-p", "pytest_timeout", "-p", "statehouse.testing.plugin", "-p", "no:cacheprovider"
-    # pyproject.toml passes options to these two.
-    plugins += "-p", "xdist", "-p", "hypothesispytest"
+    # pyproject.toml passes options to these.
+    plugins += "-p", "xdist", "-p", "hypothesispytest", "-p", "anyio"
     result = subprocess.run(
         [sys.executable, *shlex.split(command)[1:], *plugins, "-q", f"--basetemp={tmp_path}"],
         cwd=ROOT,
