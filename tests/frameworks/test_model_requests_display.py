@@ -168,8 +168,9 @@ def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, ca
         ("vegan", lambda _: [SystemMessage("We are vegan."), "Go on."], "not sent user: vegan"),
         ("no", lambda _: "Say so if you do not know.", "not sent user: no"),
         ("no", lambda text: f"You do not know. They said: {text}.", "quoted user: no"),
+        ("vegan", lambda text: json.dumps(f"Hello\n{text}"), "quoted user: vegan"),
     ],
-    ids=["template", "json", "chance", "part of a word", "whole word"],
+    ids=["template", "json", "chance", "part of a word", "whole word", "line in json"],
 )
 def test_a_question_inside_another_message(saver, capsys, question, request_of, expected):
     def answer(state):

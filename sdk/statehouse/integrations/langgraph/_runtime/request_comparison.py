@@ -229,7 +229,12 @@ def _is_quoted_as_words(short_text: str, text: str) -> bool:
     words = short_text.strip()
     if words and words in text:
         # Only Latin letters and digits continue a word, because Chinese has no spaces.
-        return re.search(rf"(?<![A-Za-z0-9]){re.escape(words)}(?![A-Za-z0-9])", text) is not None
+        literal = re.escape(words)
+        ends_word = "(?![A-Za-z0-9])"
+        # In JSON, the letter before the words may be that of an escaped line break.
+        began_word = rf"(?:(?<![A-Za-z0-9]{literal})|(?<=\\[nrt]{literal}))"
+        # A pattern that starts with a literal is much faster to find in a long prompt.
+        return re.search(literal + ends_word + began_word, text) is not None
     return _is_quoted(short_text, text)
 
 
