@@ -26,6 +26,16 @@ class Client:
         self.read.append(message)
 
 
+class Clock:
+    """Replaces the budget's `time` module, so that a pause of the test's process has no effect."""
+
+    def __init__(self):
+        self.now_s = 0.0
+
+    def monotonic(self):
+        return self.now_s
+
+
 async def send(budget, client, message):
     """Sends one message as a handler does; returns whether it arrived."""
     deadline = asyncio.timeout(None)
@@ -43,7 +53,14 @@ def _small_limits(monkeypatch):
     monkeypatch.setattr(response_budget, "_STALLED_S", 0.05)
 
 
-def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure():
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(response_budget, "time", clock)
+    return clock
+
+
+def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure(clock):
     async def scenario():
         calls, disconnected = {}, []
 
@@ -60,6 +77,7 @@ def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure
             ]
         await asyncio.sleep(0)
         assert budget.unsent_bytes == 150
+        clock.now_s += 1
         async with asyncio.timeout(60):
             await budget.wait_for_capacity()
         assert disconnected == ["greedy"]
@@ -70,7 +88,7 @@ def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure
     asyncio.run(scenario())
 
 
-def test_waiters_share_one_search_for_the_client_to_disconnect():
+def test_waiters_share_one_search_for_the_client_to_disconnect(clock):
     """Disconnecting a client scans all file descriptors."""
 
     async def scenario():
@@ -79,7 +97,8 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
         for name in ("greedy", "another"):
             client = Client(name, reads=False)
             calls.append(asyncio.create_task(send(budget, client, b"x" * 150)))
-        await asyncio.sleep(0.06)
+        await asyncio.sleep(0)
+        clock.now_s += 1
         tasks = [asyncio.create_task(budget.wait_for_capacity()) for _ in range(100)]
         await asyncio.sleep(0)
         assert len(disconnected) == 1
@@ -101,16 +120,15 @@ def test_reading_client_keeps_its_connection():
     asyncio.run(scenario())
 
 
-def test_call_of_a_client_that_never_reads_is_ended(monkeypatch):
-    monkeypatch.setattr(response_budget, "_GIVE_UP_S", 0.05)
-
+def test_call_of_a_client_that_never_reads_is_ended(clock):
     async def scenario():
         budget = ResponseBudget(pytest.fail)
         stalled = asyncio.create_task(send(budget, Client("stalled", reads=False), b"x"))
         await asyncio.sleep(0)
         budget.sweep()
+        await asyncio.wait([stalled], timeout=0.01)
         assert not stalled.done()
-        await asyncio.sleep(0.06)
+        clock.now_s += limits.CALL_TIME_MS_MAX / 1000
         budget.sweep()
         async with asyncio.timeout(60):
             assert not await stalled
