@@ -169,8 +169,19 @@ def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, ca
         ("no", lambda _: "Say so if you do not know.", "not sent user: no"),
         ("no", lambda text: f"You do not know. They said: {text}.", "quoted user: no"),
         ("vegan", lambda text: json.dumps(f"Hello\n{text}"), "quoted user: vegan"),
+        ("да", lambda _: "Когда будет заказ?", "not sent user: да"),
+        ("素食", lambda text: f"客人说{text}谢谢", "quoted user: 素食"),
     ],
-    ids=["template", "json", "chance", "part of a word", "whole word", "line in json"],
+    ids=[
+        "template",
+        "json",
+        "chance",
+        "part of a word",
+        "whole word",
+        "line in json",
+        "part of a Russian word",
+        "Chinese without spaces",
+    ],
 )
 def test_a_question_inside_another_message(saver, capsys, question, request_of, expected):
     def answer(state):

@@ -28,6 +28,8 @@ EXAMPLES_MAX: Final = 30
 """Of each kind of difference. A thread may have thousands of messages that are no longer sent."""
 _PREVIEW_CHARS: Final = 160
 _CONTEXT_CHARS: Final = 30
+_WORD_CHARACTER: Final = r"[^\W_\u0e00-\u0eff\u2e80-\U0010ffff]"
+"""A letter or digit, except in Thai, Lao and East Asian scripts, where words run together."""
 _SHORT_TEXT_CHARS: Final = 20
 
 
@@ -228,11 +230,10 @@ def _is_quoted_as_words(short_text: str, text: str) -> bool:
     """Return whether a text quotes a short message, and not just as "know" has "no" in it."""
     words = short_text.strip()
     if words and words in text:
-        # Only Latin letters and digits continue a word, because Chinese has no spaces.
         literal = re.escape(words)
-        ends_word = "(?![A-Za-z0-9])"
+        ends_word = f"(?!{_WORD_CHARACTER})"
         # In JSON, the letter before the words may be that of an escaped line break.
-        began_word = rf"(?:(?<![A-Za-z0-9]{literal})|(?<=\\[nrt]{literal}))"
+        began_word = rf"(?:(?<!{_WORD_CHARACTER}{literal})|(?<=\\[nrt]{literal}))"
         # A pattern that starts with a literal is much faster to find in a long prompt.
         return re.search(literal + ends_word + began_word, text) is not None
     return _is_quoted(short_text, text)
