@@ -133,7 +133,7 @@ def test_retention_keeps_the_latest_state_and_its_messages(
 ):
     if protected_by == "the node alone":  # The saver stores no seed again, and sets no label.
         monkeypatch.setattr(current, "seeds_of", AsyncMock(return_value=current.Seeds()))
-        for module in ("saver", "deletion"):
+        for module in ("saver", "deletion", "erasure"):
             monkeypatch.setattr(f"{current.__package__}.{module}.label_latest", AsyncMock())
 
     async def scenario(client, trim):

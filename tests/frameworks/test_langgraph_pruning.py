@@ -1,5 +1,7 @@
 """An erasing `prune` keeps a thread usable, and erasures of long threads report what happened."""
 
+import asyncio
+import os
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import count
@@ -20,7 +22,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import current, reader
 from statehouse_server.core.limits import ERASURE_ROWS_MAX
 
-from statehouse import AsyncStatehouse, StatehouseError, conversations
+from statehouse import AsyncStatehouse, Statehouse, StatehouseError, conversations
 from tests.frameworks.expiry_support import config_of, expire, retention_runner
 from tests.frameworks.langgraph_support import Chat
 from tests.frameworks.official_databases import Target
@@ -82,6 +84,36 @@ def test_a_turn_may_run_before_any_commit_of_a_prune(statehouse, kind):
             thread.turn()
         assert thread.loaded() == thread.shown() == thread.texts
     assert position > 4
+
+
+def copy_after_turns_beside_a_prune(client):
+    """Return threads that went on after they were copied, each with the texts of its copy."""
+    copied = []
+    for position in count():
+        thread = Thread(client, str(position), kind=MessagesState, turns=2)
+        with SteppedPrune(client, thread.name) as prune:
+            prune.advance(position)
+            if prune.is_done:
+                return copied
+            thread.turn()
+        thread.saver.copy_thread(thread.name, f"copy of {thread.name}")
+        copied.append((thread, list(thread.texts)))
+        thread.turn()
+
+
+def test_retention_keeps_a_copy_of_a_turn_that_ran_beside_a_prune(tmp_path, monkeypatch):
+    """The prune rewrites older checkpoints after that turn, and so replaces the turn's chunks."""
+
+    async def scenario(_, trim):
+        with Statehouse(os.environ["STATEHOUSE_URL"]) as client:
+            copied = await asyncio.to_thread(copy_after_turns_beside_a_prune, client)
+            assert len(copied) > 4
+            await trim()
+            for thread, texts in copied:
+                loaded = await asyncio.to_thread(thread.loaded, name=f"copy of {thread.name}")
+                assert loaded == texts
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ its chunks. There are two exceptions:
   checkpoint may need a seed that a later snapshot has replaced. Its commit stores the replaced
   chunks again; see `_format/seeds.py`.
 - A checkpoint becomes the latest when those after it are deleted, or stays it when a concurrent run
-  commits an older id. A label then keeps its values.
+  or an erasing `prune` commits an older id. A label then keeps its values.
 """
 
 from contextlib import suppress

@@ -35,6 +35,7 @@ from statehouse.integrations.langgraph._format.layout import (
     Serialized,
 )
 from statehouse.integrations.langgraph._saver import transcripts, writer
+from statehouse.integrations.langgraph._saver.current import label_latest
 from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.retagging import retag
@@ -118,6 +119,21 @@ async def _rewrite_steps(
     # LangGraph commits in the background, so a task's writes may precede their checkpoint.
     for prefix in sorted(write_prefixes):
         await retry_conflicts(client, partial(rewrite_writes, prefix))
+    for graph, rewritten in state.items():
+        if rewritten is not None:
+            await _label_concurrent_checkpoint(client, begin, graph, rewritten.current_at)
+
+
+async def _label_concurrent_checkpoint(
+    client: AsyncStatehouse, begin: Begin, graph: GraphKeys, rewritten_at: int
+) -> None:
+    """Label a graph's latest checkpoint if a run stored it before the last rewritten one.
+
+    That rewrite may have replaced its chunks, and retention would not keep those for a copy.
+    """
+    for latest in await client.scan_prefix(graph.thread, graph.checkpoints, reverse=True, limit=1):
+        if latest.commit_ts < rewritten_at:
+            await label_latest(begin(), graph, latest)
 
 
 async def _replace_rows(begin: Begin, thread: str, rows: list[Any], start: int) -> None:
