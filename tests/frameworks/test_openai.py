@@ -155,6 +155,19 @@ def test_a_session_is_compacted_in_one_commit(statehouse, manually):
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("snapshot_class", ["missing", "changed"])
+async def test_a_compaction_does_without_the_private_snapshot_class(
+    statehouse, monkeypatch, snapshot_class
+):
+    if snapshot_class == "missing":
+        monkeypatch.delattr("agents.memory.session._CompactionSnapshot")
+    else:
+        monkeypatch.setattr("agents.memory.session._CompactionSnapshot", lambda new_field: None)
+    async with AsyncStatehouse() as client:
+        session = StatehouseSession("s", client)
+        assert await compact_session(session, Compactor(), manually=False) == ["before", "now"]
+
+
 def test_long_session_survives_a_failed_compaction(statehouse, monkeypatch):
     async def run():
         async with AsyncStatehouse() as client:
