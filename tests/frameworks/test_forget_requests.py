@@ -5,9 +5,12 @@ The truth is a planted text, and the node's search of all history for it.
 
 import asyncio
 import json
+import shlex
 import sqlite3
+import traceback
 from contextlib import closing
 from datetime import UTC, datetime
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -22,6 +25,7 @@ from statehouse.forgetting._customer import requests
 from statehouse.forgetting._customer.model import Address
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import REQUESTS
+from statehouse.integrations.langgraph._saver import tracebacks
 from statehouse.models import Grant
 
 from statehouse import AsyncStatehouse, Statehouse, conversations, forgetting, provenance
@@ -403,6 +407,42 @@ def test_a_check_proposes_the_requests_of_a_thread_and_not_its_conversation(clie
         assert ctl(*arguments, "--erase=recorded-requests", *JSON)["is_complete"]
     assert has_requests(client, "bob")
     assert bot.texts("cyd") == ["Hello", "Noted."]
+
+
+def fail_with_a_key(bot, key):
+    def call_service():
+        raise RuntimeError("Connection error") from ValueError(f"Illegal header: Bearer {key}")
+
+    bot.meanwhile = call_service
+    with pytest.raises(RuntimeError):
+        bot.say("bob")
+
+
+def test_a_key_in_the_cause_of_an_error_is_not_stored(client):
+    fail_with_a_key(Bot(client), "sk-made-up")
+    assert holders(client, "in call_service") == holders(client, "Connection error") == {"bob"}
+    assert not holders(client, "sk-made-up")
+
+
+def test_the_changelogs_commands_erase_a_key_that_0_11_0_stored(client, ctl, monkeypatch):
+    def format_as_0_11_0(error):
+        return "".join(traceback.format_exception(error))
+
+    monkeypatch.setattr(tracebacks, "format_without_messages", format_as_0_11_0)
+    bot, key = Bot(client), "sk-made-up"
+    bot.say("bob")
+    fail_with_a_key(bot, key)
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+    search, erase = (
+        shlex.split(line.replace("$KEY", key))[1:]
+        for line in changelog.splitlines()
+        if line.startswith("statehousectl forget") and "$KEY" in line
+    )
+    assert "bob" in ctl(*search)
+    assert holders(client, key) == {"bob"}
+    ctl(*erase)
+    assert not holders(client, key)
+    assert bot.texts("bob") == ["Hello", "Noted.", "Hello"]
 
 
 def test_the_requests_of_a_thread_that_is_erased_need_no_decision_of_their_own(client):

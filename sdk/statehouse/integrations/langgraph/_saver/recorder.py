@@ -10,7 +10,6 @@ Three rules keep records readable, and harmless:
 
 import secrets
 import threading
-import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -45,6 +44,7 @@ from statehouse.integrations.langgraph._runtime.model_calls import (
     warn_of_dropped_record,
 )
 from statehouse.integrations.langgraph._runtime.pending_calls import ModelCall, PendingCalls
+from statehouse.integrations.langgraph._saver import tracebacks
 from statehouse.integrations.langgraph._saver.records import Codec, pack_records
 
 Result = TypeVar("Result")
@@ -55,7 +55,6 @@ DELETES_MAX: Final = 100
 """The most keys of old chains that one commit deletes."""
 _OLDEST_SORT_KEY: Final = 1
 """A sort key never decreases, so this leaves the thread's last activity as it is."""
-_TRACEBACK_CHARS_MAX: Final = 16_000
 _REJECTIONS: Final = (InvalidRequestError, PermissionDeniedError, StorageFullError)
 """The errors that a record can cause. After each of them, nothing was committed."""
 
@@ -295,13 +294,10 @@ class CommitRecords:
             self._calls.setdefault(checkpoint_id, calls)
 
     async def add_traceback(self, task_id: str, error: Exception) -> None:
-        """Take along where a task failed. A traceback has lines of code, but no variables."""
+        """Take along where a task failed. A traceback has lines of code, but no messages."""
 
         def format_traceback() -> None:
-            text = "".join(traceback.format_exception(error))
-            if len(text) > _TRACEBACK_CHARS_MAX:
-                text = "...\n" + text[-_TRACEBACK_CHARS_MAX:]
-            self._tracebacks[task_id] = text
+            self._tracebacks[task_id] = tracebacks.format_without_messages(error)
 
         await run_blocking(self._client, format_traceback)  # It reads the source files.
 
