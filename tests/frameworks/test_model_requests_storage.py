@@ -17,7 +17,7 @@ from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 from statehouse.integrations.langgraph._format import requests as request_format
 from statehouse.integrations.langgraph._runtime.model_calls import warn_of_dropped_record
-from statehouse.integrations.langgraph._saver import recorder
+from statehouse.integrations.langgraph._saver import recorder, thread_records
 
 from statehouse import AsyncStatehouse, AsyncTransaction, limits
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -52,7 +52,7 @@ def record_sizes(client):
 def short_chains(monkeypatch):
     """Restart a chain at three times its largest request, and delete three keys at a time."""
     monkeypatch.setattr(request_format, "_CHAIN_CHARS_MIN", 0)
-    monkeypatch.setattr(recorder, "DELETES_MAX", 3)
+    monkeypatch.setattr(thread_records, "DELETES_MAX", 3)
 
 
 def test_a_saver_that_does_not_record_stores_nothing_beside_one_that_does(statehouse):
@@ -134,11 +134,11 @@ def test_old_chains_are_deleted_a_few_keys_at_a_time_and_stay_readable(statehous
 
 @pytest.mark.usefixtures("short_chains")
 def test_a_new_worker_deletes_the_old_chains_that_another_left(statehouse, monkeypatch):
-    monkeypatch.setattr(recorder, "DELETES_MAX", 0)
+    monkeypatch.setattr(thread_records, "DELETES_MAX", 0)
     graph = bot(recording(statehouse), prompt=lambda: uuid4().hex * 100, keep=1)
     say(graph, *"abcde")
     assert len(chains_of(statehouse)) > 1
-    monkeypatch.setattr(recorder, "DELETES_MAX", 100)
+    monkeypatch.setattr(thread_records, "DELETES_MAX", 100)
     newest = max(chains_of(statehouse))
     say(bot(recording(statehouse), keep=1), "Again")
     assert min(chains_of(statehouse)) == newest
@@ -270,7 +270,7 @@ def test_records_pass_through_the_serializer(statehouse, capsys):
 
 
 def test_a_request_that_is_too_large_is_dropped_and_says_so(statehouse, monkeypatch, capsys):
-    monkeypatch.setattr(recorder, "NEW_CHARS_MAX", 5000)
+    monkeypatch.setattr(thread_records, "NEW_CHARS_MAX", 5000)
     saver = recording(statehouse)
     say(bot(saver, prompt=lambda: "x" * 6000), "Hello")
     assert "it was too large" in explain(capsys, "t")
@@ -291,16 +291,16 @@ class RefusingSerializer(JsonPlusSerializer):
 def test_a_record_that_cannot_be_written_fails_no_turn(
     statehouse, monkeypatch, caplog, fault, durability, is_async
 ):
-    add_to = recorder.CommitRecords.add_to
+    add_to = recorder.CommitRecorder.add_to
 
     def add_too_much(self, tx: AsyncTransaction):
         add_to(self, tx)
-        if self._thread_records is not None and any(self._records.values()):
+        if self._thread_records is not None and self._batch.records:
             for number in range(limits.TRANSACTION_OPERATIONS_MAX):
                 tx.delete("t", f"{RECORDS}{number}")
 
     if fault == "limit":
-        monkeypatch.setattr(recorder.CommitRecords, "add_to", add_too_much)
+        monkeypatch.setattr(recorder.CommitRecorder, "add_to", add_too_much)
     warn_of_dropped_record.cache_clear()
     serde = RefusingSerializer() if fault == "serializer" else None
     with (

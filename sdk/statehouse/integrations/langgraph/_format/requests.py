@@ -1,11 +1,21 @@
 """How the requests to chat models are stored: each as its differences from earlier ones.
 
-A request is a list of *parts*: its settings, each tool, each message and each content block. A
-*record* is one key, with the calls and the traceback of one step. A *chain* is a run of records
-that refer only to each other:
+A request is a list of *parts*: its settings, each tool, each message and each content block. Here,
+a *record* is one key, with the calls and the traceback of one step. A *chain* is a series of such
+records that refer only to each other. It has nothing to do with LangChain's chains or with the
+cluster's hash chain.
 
     langgraph/request/000001-9f2c41/000000         marks the start of the chain
     langgraph/request/000001-9f2c41/000001-c07a55  a record
+
+A stored call lists its parts as *edits*, each in one of three forms:
+
+    [call, start, count]                    consecutive parts of an earlier call
+    [kind, head, text]                      a new part
+    [kind, head, [call, position, lines]]   a new part whose text is made from an earlier one's
+
+Each item of `lines` is either `[start, count]`, for consecutive lines of that earlier text, or new
+text. So a prompt that differs from the last one in the time of day costs one line.
 
 A new chain begins when the last one has outgrown its largest request. So storage grows linearly,
 and reading a request costs a small multiple of its size. The random suffixes keep concurrent
@@ -13,9 +23,10 @@ workers apart. A record refers to a call by a random id, so it can lose what it 
 never completed from another call. See docs/design/integrations.md#recorded-requests.
 """
 
+import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from statehouse.integrations.langgraph._format.layout import REQUESTS
@@ -59,6 +70,45 @@ class Part(NamedTuple):
     kind: str
     head: str
     text: str = ""
+
+    @property
+    def type(self) -> str:
+        """The role of a message, such as `system`, or the type of a block. Otherwise ""."""
+        try:
+            return str(json.loads(self.head).get("type", ""))
+        except (AttributeError, RecursionError, ValueError):  # Stored data is untrusted.
+            return ""
+
+
+class _Place(NamedTuple):
+    """Where a part is stored: in which call, and at which position among that call's parts."""
+
+    call_id: str
+    position: int
+
+
+@dataclass(slots=True)
+class _PartRange:
+    """Consecutive parts of an earlier call."""
+
+    call_id: str
+    start: int
+    count: int = 1
+
+    def is_followed_by(self, place: _Place) -> bool:
+        return place.call_id == self.call_id and place.position == self.start + self.count
+
+
+@dataclass(slots=True)
+class _LineRange:
+    """Consecutive lines of an earlier text."""
+
+    start: int
+    count: int = 1
+
+    def is_followed_by(self, line: str, old_lines: Sequence[str]) -> bool:
+        end = self.start + self.count
+        return end < len(old_lines) and old_lines[end] == line
 
 
 def size_of(parts: Iterable[Part]) -> int:
@@ -151,8 +201,8 @@ class Chain:
     size_chars: int = 0
     _largest_chars: int = 0
     _calls: Calls = field(default_factory=Calls)
-    _places: dict[Part, tuple[str, int]] = field(default_factory=dict)
-    """The latest call that had each part, and the part's position there."""
+    _places: dict[Part, _Place] = field(default_factory=dict)
+    """The latest place of each part."""
     _latest: dict[str, str] = field(default_factory=dict)
     """The id of each node's latest call."""
 
@@ -169,15 +219,15 @@ class Chain:
     def copy(self) -> "Chain":
         """Return a chain to which calls can be added without changing this one."""
         calls = Calls(dict(self._calls.parts), self._calls.part_count)
-        sizes = self.size_chars, self._largest_chars
-        return Chain(self.prefix, *sizes, calls, dict(self._places), dict(self._latest))
+        return replace(self, _calls=calls, _places=dict(self._places), _latest=dict(self._latest))
 
     def add(self, call: Mapping[str, Any]) -> None:
         """Let later calls refer to a stored one. Raises the errors of `Calls.add`."""
         call_id, parts = call["id"], self._calls.add(call)
         self.size_chars += _CALL_OVERHEAD_CHARS + self.new_chars(parts)
         self._largest_chars = max(self._largest_chars, size_of(parts))
-        self._places.update((part, (call_id, position)) for position, part in enumerate(parts))
+        for position, part in enumerate(parts):
+            self._places[part] = _Place(call_id, position)
         self._latest[call["node"]] = call_id
 
     def new_chars(self, parts: Iterable[Part]) -> int:
@@ -185,78 +235,76 @@ class Chain:
         return size_of(part for part in parts if part not in self._places)
 
     def edits(self, node: str, parts: Sequence[Part]) -> list[list[Any]]:
-        """Return `[call, start, count]` for each run of known parts, and each new part itself."""
+        """Return the stored form of a node's new request, as the module's docstring shows it."""
+        pieces = self._with_known_ranges(parts)
+        has_long_text = any(isinstance(piece, Part) and _is_long(piece) for piece in pieces)
+        replaced = self._replaced_texts(node, parts) if has_long_text else {}
         edits: list[list[Any]] = []
-        replaced: list[int] | None = None
-        run: list[Any] | None = None
-        for part in parts:
-            place = self._places.get(part)
-            if place is None:
-                run = None
-                text: Any = part.text
-                if len(text) >= _EDITED_CHARS_MIN:
-                    if replaced is None:
-                        replaced = self._replaced_positions(node, parts)
-                    text = self._as_edited(node, part, replaced) or text
-                edits.append([part.kind, part.head, text])
-            elif run is not None and place == (run[0], run[1] + run[2]):
-                run[2] += 1
+        for piece in pieces:
+            if isinstance(piece, _PartRange):
+                edits.append([piece.call_id, piece.start, piece.count])
+            elif _is_long(piece) and (candidates := replaced.get(piece.type)):
+                # For example, this system prompt takes the place of the last call's.
+                call_id, position = candidates.pop(0)
+                lines = _line_edits(self._calls.parts[call_id][position].text, piece.text)
+                edits.append([piece.kind, piece.head, [call_id, position, lines]])
             else:
-                run = [*place, 1]
-                edits.append(run)
+                edits.append([piece.kind, piece.head, piece.text])
         return edits
 
-    def _replaced_positions(self, node: str, parts: Sequence[Part]) -> list[int]:
-        """Return where a node's latest call had a long text that these parts no longer have."""
-        kept = set(parts)
-        before = self._calls.parts.get(self._latest.get(node, ""), [])
-        return [
-            position
-            for position, part in enumerate(before)
-            if len(part.text) >= _EDITED_CHARS_MIN and part not in kept
-        ]
+    def _with_known_ranges(self, parts: Sequence[Part]) -> list[Part | _PartRange]:
+        """Replace the parts that the chain has with as few ranges as their places allow."""
+        pieces: list[Part | _PartRange] = []
+        for part in parts:
+            place = self._places.get(part)
+            last = pieces[-1] if pieces else None
+            if place is None:
+                pieces.append(part)
+            elif isinstance(last, _PartRange) and last.is_followed_by(place):
+                last.count += 1
+            else:
+                pieces.append(_PartRange(place.call_id, place.position))
+        return pieces
 
-    def _as_edited(self, node: str, part: Part, replaced: list[int]) -> list[Any] | None:
-        """Return `[call, position, lines]` if a text takes the place of one with the same role.
+    def _replaced_texts(self, node: str, parts: Sequence[Part]) -> dict[str, list[_Place]]:
+        """Return the long texts of a node's latest call that `parts` lacks, by `Part.type`."""
+        if node not in self._latest:
+            return {}
+        call_id, kept = self._latest[node], set(parts)
+        replaced: dict[str, list[_Place]] = {}
+        for position, part in enumerate(self._calls.parts[call_id]):
+            if _is_long(part) and part not in kept:
+                replaced.setdefault(part.type, []).append(_Place(call_id, position))
+        return replaced
 
-        For example, a system prompt with the time of day differs from the last one in one line.
-        """
-        for position in replaced:
-            call_id = self._latest[node]
-            old = self._calls.parts[call_id][position]
-            # A head begins with the role. The id that follows may be new in each call.
-            if old.head.partition(",")[0] == part.head.partition(",")[0]:
-                replaced.remove(position)
-                return [call_id, position, _line_edits(old.text, part.text)]
-        return None
+
+def _is_long(part: Part) -> bool:
+    return len(part.text) >= _EDITED_CHARS_MIN
 
 
 def _line_edits(old_text: str, new_text: str) -> list[Any]:
-    """Return `[start, count]` for each run of old lines, and the text between those runs.
+    """Return `[start, count]` for each range of old lines, and the text between those ranges.
 
     New lines are stored whole, so that a search for a text finds them.
     """
     old_lines = old_text.splitlines(keepends=True)
-    numbers: dict[str, int] = {}
+    first_numbers: dict[str, int] = {}
     for number, line in enumerate(old_lines):
         if len(line) >= _REUSED_LINE_CHARS_MIN:
-            numbers.setdefault(line, number)
+            first_numbers.setdefault(line, number)
 
-    edits: list[Any] = []
-    new_lines: list[str] = []
-    run: list[int] | None = None
+    pieces: list[_LineRange | list[str]] = []
     for line in new_text.splitlines(keepends=True):
-        if run is not None and old_lines[sum(run) : sum(run) + 1] == [line]:
-            run[1] += 1
-        elif line in numbers:
-            if new_lines:
-                edits.append("".join(new_lines))
-                new_lines = []
-            run = [numbers[line], 1]
-            edits.append(run)
+        last = pieces[-1] if pieces else None
+        if isinstance(last, _LineRange) and last.is_followed_by(line, old_lines):
+            last.count += 1
+        elif line in first_numbers:
+            pieces.append(_LineRange(first_numbers[line]))
+        elif isinstance(last, list):
+            last.append(line)
         else:
-            run = None
-            new_lines.append(line)
-    if new_lines:
-        edits.append("".join(new_lines))
-    return edits
+            pieces.append([line])
+    return [
+        [piece.start, piece.count] if isinstance(piece, _LineRange) else "".join(piece)
+        for piece in pieces
+    ]

@@ -102,7 +102,7 @@ from statehouse.integrations.langgraph._saver.group_commit import (
 )
 from statehouse.integrations.langgraph._saver.listing import find
 from statehouse.integrations.langgraph._saver.reader import load, load_first
-from statehouse.integrations.langgraph._saver.recorder import CommitRecords, Recorder
+from statehouse.integrations.langgraph._saver.recorder import CommitRecorder, Recorder, RecordingRun
 from statehouse.integrations.langgraph._saver.records import Codec, pack_records
 from statehouse.integrations.langgraph._saver.tagging import (
     Tagger,
@@ -311,11 +311,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         write = writer.CheckpointWrite(client, self._codec, graph, new, begin, inputs=inputs)
 
         run = self._run_fences.find(config)
-        if records := self._commit_records(client, graph, run):
-            records.add_checkpoint(checkpoint["id"])
-            write = replace(write, add_records=partial(_add_group_records, records, group))
+        if recorder := self._commit_recorder(client, graph, run):
+            recorder.add_checkpoint(checkpoint["id"])
+            write = replace(write, add_requests=partial(_add_group_requests, recorder, group))
         attempt = partial(self._try_put, write, config, labels, run)
-        tx, state = await _commit(client, run, attempt, records)
+        tx, state = await _commit(client, run, attempt, recorder)
 
         self._cache.put(graph, state)
         if run:
@@ -397,13 +397,14 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         tx = self._begin(client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra)
         return tx, records
 
-    def _commit_records(
+    def _commit_recorder(
         self, client: AsyncStatehouse, graph: GraphKeys, run: FencedRun | None
-    ) -> CommitRecords | None:
+    ) -> CommitRecorder | None:
         """Return what collects the records for one commit, if its run records requests."""
         if self._recorder is None or run is None or run.calls is None:
             return None
-        return CommitRecords(self._recorder, client, self._codec, graph, run.calls, run.callers)
+        recording = RecordingRun(client, self._codec, graph, run.calls, run.callers)
+        return CommitRecorder(self._recorder, recording)
 
     def _discard_outdated_state(self, graph: GraphKeys, error: ConflictError) -> None:
         # A task's interrupt often overtakes its checkpoint. That changes no chunk, and without the
@@ -447,11 +448,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         tag = self._tagger.for_task(graph, set(written), state_user=self._tagger.user_in(written))
         run = self._run_fences.find(config)
         fence = run.fence if run else await read_fence(client, graph, checkpoint_id)
-        if records := self._commit_records(client, graph, run):
-            records.add_task(task_id)
+        if recorder := self._commit_recorder(client, graph, run):
+            recorder.add_task(task_id)
             if isinstance(written.get(ERROR), Exception):
-                await records.add_traceback(task_id, written[ERROR])
-        add_records = records.add_to if records else no_tag
+                await recorder.add_traceback(task_id, written[ERROR])
+        add_requests = recorder.add_to if recorder else no_tag
 
         def begin() -> AsyncTransaction:
             tx = self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
@@ -460,12 +461,12 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         async def attempt() -> Any:
             try:
-                return await writer.put_writes(begin, graph, packed, inputs, tag, add_records)
+                return await writer.put_writes(begin, graph, packed, inputs, tag, add_requests)
             except ConflictError as error:
                 await with_callers(fence, run).check(client, error)
                 raise
 
-        await self._save_head(client, await _commit(client, run, attempt, records))
+        await self._save_head(client, await _commit(client, run, attempt, recorder))
 
     def _pack_writes(
         self, config: Config, writes: Any, task_id: str, task_path: str
@@ -879,21 +880,21 @@ async def _commit(
     client: AsyncStatehouse,
     run: FencedRun | None,
     attempt: Callable[[], Awaitable[_Result]],
-    records: CommitRecords | None,
+    recorder: CommitRecorder | None,
 ) -> _Result:
     """Repeat an attempt to commit until it succeeds, or fails for good."""
-    if records is None:
+    if recorder is None:
         return await commit_for_run(client, run, attempt)
-    return await records.commit(partial(commit_for_run, client, run, attempt))
+    return await recorder.commit(partial(commit_for_run, client, run, attempt))
 
 
-def _add_group_records(
-    records: CommitRecords, group: CheckpointCommit | None, tx: AsyncTransaction
+def _add_group_requests(
+    recorder: CommitRecorder, group: CheckpointCommit | None, tx: AsyncTransaction
 ) -> None:
     """Add a checkpoint's records to its commit, with those of the tasks that share the commit."""
     for result in group.results if group else ():
-        records.add_task(result.task_id)
-    records.add_to(tx)
+        recorder.add_task(result.task_id)
+    recorder.add_to(tx)
 
 
 def _required_by_deltas(

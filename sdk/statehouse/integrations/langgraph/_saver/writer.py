@@ -149,7 +149,7 @@ class CheckpointWrite:
         tag: Sets the thread's attributes.
         versions: The versions that keys of the thread must have.
         fences: What the commit must pass.
-        add_records: Adds the records of model calls. It is called after `begin`.
+        add_requests: Adds the recorded model requests. It is called after `begin`.
     """
 
     client: AsyncStatehouse
@@ -162,7 +162,7 @@ class CheckpointWrite:
     tag: Tag = no_tag
     versions: Mapping[str, int] = field(default_factory=dict)
     fences: Fences = field(default_factory=Fences)
-    add_records: Tag = no_tag
+    add_requests: Tag = no_tag
 
 
 async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
@@ -187,7 +187,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     chunks |= seeds.chunks
     retained = _last_snapshots(new, state, seeds) | channels
     entries = [append.entries for append in appends if append.entries]
-    records = pack_records(entries)
+    transcript_entries = pack_records(entries)
 
     def new_bytes() -> Counter[str]:
         sizes = step_size.of_chunks(graph, [*channels, *seeds.restored], chunks)
@@ -212,14 +212,12 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     tx.write(thread, graph.newest, checkpoint_id)
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     names |= {RESTORED_SEEDS: sorted(seeds.restored)} if seeds.restored else {}
+    checkpoint_key = graph.checkpoint(checkpoint_id)
     # Another thread may change the metadata, and the cache must hold what is stored.
-    record_key, record = (
-        graph.checkpoint(checkpoint_id),
-        encode(names | new.record(codec, channels)),
-    )
-    write_encoded(tx, thread, record_key, record)
+    checkpoint_record = encode(names | new.record(codec, channels))
+    write_encoded(tx, thread, checkpoint_key, checkpoint_record)
     with step_size.explaining_limit(graph, new_bytes):
-        for key, data in (chunks | records).items():
+        for key, data in (chunks | transcript_entries).items():
             tx.write(thread, key, data)
     for append in appends:
         tx.require(thread, append.key, version=append.version, unchanged_since=append.read_at)
@@ -233,7 +231,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
     write.tag(tx)
-    write.add_records(tx)
+    write.add_requests(tx)
     if state is None or new.parent_id is None:
         tx.own(thread, OWNERSHIP)
     with step_size.explaining_limit(graph, new_bytes):
@@ -244,11 +242,22 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     for key in () if state is None else (graph.checkpoint(state.checkpoint_id), *orphaned):
         rows.pop(key, None)
     written = {key: Encoded(data, is_json=False) for key, data in chunks.items()}
-    for key, value in (written | {record_key: record}).items():
+    for key, value in (written | {checkpoint_key: checkpoint_record}).items():
         rows[key] = Row.create(key, value, commit_ts, tx.committed_at_us or 0)
-    stored = checkpoint_id, tx.versions[0], commit_ts, retained, tuple(orphaned[DELETES_MAX:])
-    contents = rows, messages, value_versions(rows[record_key].value)
-    return tx, GraphState(*stored, *contents, location_of(client).cluster_id)
+    return (
+        tx,
+        GraphState(
+            checkpoint_id=checkpoint_id,
+            version=tx.versions[0],  # The first write is that of `graph.newest`.
+            current_at=commit_ts,
+            channels=retained,
+            orphaned=tuple(orphaned[DELETES_MAX:]),
+            rows=rows,
+            messages=messages,
+            value_versions=value_versions(rows[checkpoint_key].value),
+            cluster_id=location_of(client).cluster_id,
+        ),
+    )
 
 
 def _require_state(
@@ -303,7 +312,7 @@ async def put_writes(
     packed: Sequence[Packed],
     inputs: Inputs = NO_INPUTS,
     tag: Tag = no_tag,
-    add_records: Tag = no_tag,
+    add_requests: Tag = no_tag,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
     tx = begin()
@@ -314,7 +323,7 @@ async def put_writes(
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(graph.thread, key, value)
         tag(tx)
-        add_records(tx)
+        add_requests(tx)
         await tx.commit()
     return tx
 
