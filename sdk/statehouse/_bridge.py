@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.transaction import AsyncTransaction
-from statehouse._calls import reads
+from statehouse._calls import cluster, reads
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import (
     AsyncSession,
@@ -37,6 +37,7 @@ __all__ = [
     "new_async_client",
     "new_blocking_client",
     "read_changed",
+    "require_one_cluster",
     "run_blocking",
     "run_in_worker",
     "run_inline",
@@ -60,6 +61,14 @@ class Location(NamedTuple):
 def location_of(client: AsyncStatehouse) -> Location:
     """Return a client's location. The cluster is known once it has made a call."""
     return Location(_session(client).cluster_id, client.namespace)
+
+
+async def require_one_cluster(client: AsyncStatehouse) -> None:
+    """Raise MixedClustersError if the client's addresses belong to two writable clusters.
+
+    A commit checks this itself. Reads do not, so call it before you rely on having found nothing.
+    """
+    await _session(client).run(cluster.status_of_only_cluster)
 
 
 async def read_changed(

@@ -4,8 +4,10 @@ from uuid import uuid4
 
 import pytest
 from statehouse.cli.main import run
+from statehouse.errors import MixedClustersError
 from statehouse.forgetting import ForgetIncompleteError, forget
-from statehouse.integrations.langgraph import StatehouseStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.forget_support import CONFIRMED, history_of, write_in_run
@@ -162,3 +164,87 @@ def test_another_value_of_the_filters_name_is_another_customer(client):
     assert found == {"memories/1": ("account=2",)}
     forget(client, **USER_1 | account_1, memories=[("memories", "1", "1")])
     assert markers_in(client) == [2]
+
+
+@pytest.mark.parametrize("run_names_user", [True, False])
+def test_without_a_filter_a_namespace_of_several_customers_is_only_proposed(client, run_names_user):
+    for user in ("1", "2"):
+        named = {"user_id": user} if run_names_user else {}
+        write_in_run(client, f"t{user}", ("memories", user), f"marker-{user}", **named)
+        write_in_run(client, f"t{user}", ("other",), "later", user_id=user)
+    everyone = {"metadata": None, "memories": [("memories",)]}
+    assert proposals(client, **everyone) == {"memories": ("user_id=1", "user_id=2")}
+    assert markers_in(client) == [1, 2]
+
+    forget(client, **USER_1 | everyone, erase=["memories"], keep=["t1", "t2"])
+    assert markers_in(client) == []
+
+
+def test_without_a_filter_one_customers_namespace_and_a_shared_item_are_erased(client):
+    write_in_run(client, "t1", ("memories", "1"), "marker-1", user_id="1", langfuse_user_id="ada")
+    write_in_run(client, "t1", ("memories", "1"), "marker-1", user_id="1")
+    for user in ("1", "2"):
+        write_in_run(client, f"t{user}", ("cases",), "marker-2", user_id=user)
+    forget(client, memories=["memories/1", "cases/note"], keep=["t1", "t2"], reason="request")
+    assert markers_in(client) == []
+
+
+ACME_1 = {"metadata": {"tenant": "acme", "user_id": "1"}}
+TENANTS = {"acme": "marker-1", "globex": "marker-2"}
+
+
+@pytest.mark.parametrize("namesake", ["active", "thread deleted", "named by a later run"])
+def test_the_same_id_in_another_tenant_is_another_customer(client, namesake):
+    for tenant, text in TENANTS.items():
+        labels = {"tenant": tenant, "user_id": "1"}
+        is_named_later = (tenant, namesake) == ("globex", "named by a later run")
+        first_labels = {} if is_named_later else labels
+        write_in_run(client, tenant, ("memories", "1", tenant), text, **first_labels)
+        write_in_run(client, tenant, ("memories", "1", tenant), "later", key="other", **labels)
+    if namesake == "named by a later run":
+        client.erase("store/memories", key="1/globex/:other", timeout=0)
+    elif namesake == "thread deleted":
+        StatehouseSaver(client).delete_thread("globex")
+    found = proposals(client, **ACME_1, memories=[("memories", "1")])
+    assert found["memories/1"] == ("tenant=globex",)
+    assert markers_in(client) == [1, 2]
+
+
+def test_an_exact_call_for_a_tenants_user_succeeds(client):
+    for tenant, text in TENANTS.items():
+        write_in_run(client, tenant, (tenant, "1"), text, tenant=tenant, user_id="1")
+    write_in_run(client, "globex", ("cases",), "marker-2", tenant="globex", user_id="1")
+    for _ in range(2):
+        report = forget(client, **USER_1 | ACME_1, memories=[("acme", "1")])
+        assert report.written_by_others == ("globex/1/note",)
+    assert markers_in(client) == [2]
+
+
+def test_a_thread_without_a_tenant_or_with_both_vetoes_nothing(client):
+    write_in_run(client, "job", ("memories", "1"), "marker-1", user_id="1")
+    for tenant in ("trial", "acme"):
+        write_in_run(client, "moved", ("memories", "1"), "marker-1", tenant=tenant, user_id="1")
+    forget(client, **USER_1 | ACME_1, memories=[("memories", "1")], keep=["job"])
+    assert markers_in(client) == []
+
+
+def test_what_the_customer_wrote_on_another_plan_is_still_proposed(client):
+    for key, plan in (("old", "free"), ("new", "pro")):
+        write_in_run(client, plan, ("memories", "1"), "marker-1", key=key, plan=plan, user_id="1")
+    found = proposals(client, metadata={"user_id": "1", "plan": "free"})
+    assert found == {"memories/1/old": (), "memories/1/new": ("plan=pro",)}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_url_of_two_clusters_is_refused(url, client, dry_run, monkeypatch):
+    # A node that times out is ignored, and a busy machine may be slow.
+    monkeypatch.setattr("statehouse._session.session.MEMBERS_TIMEOUT_S", 60.0)
+    write_in_run(client, "t1", ("memories", "1"), "marker-1", user_id="1")
+    with (
+        Server() as empty,
+        Statehouse(f"{empty.url},{url}", namespace=client.namespace) as both,
+        pytest.raises(MixedClustersError, match="remove one of them"),
+    ):
+        forget(both, **USER_1, dry_run=dry_run)
+    assert markers_in(client) == [1]

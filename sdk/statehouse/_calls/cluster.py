@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as history
+from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import reads
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
@@ -45,6 +46,17 @@ async def status(session: Session, address: str | None) -> NodeStatus:
     addresses = [member.client_address for member in node_status.members]
     session.learn_members(addresses, has_leader=bool(node_status.leader_name))
     return node_status
+
+
+async def status_of_only_cluster(session: Session) -> cluster.StatusResponse:
+    """Fetch a node's status. Raises MixedClustersError if the addresses belong to two clusters."""
+    response = await session.status()
+    if response.cluster_id and not response.leader_name:
+        # The node may be left over from a cluster that was recovered elsewhere.
+        await session.unary("GetMany", state.GetManyRequest())
+        response = await session.status()
+    await session.reject_mixed_clusters(response)
+    return response
 
 
 async def _status_of_member(session: Session) -> NodeStatus | None:

@@ -8,6 +8,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
 from statehouse._calls import uploads
+from statehouse._calls.cluster import status_of_only_cluster
 from statehouse._session.ids import Op
 from statehouse._session.retry import RetryState
 from statehouse._session.session import Session
@@ -208,12 +209,7 @@ async def _reached_commit_ts(session: Session) -> int:
         if session.op_ids.has_expired:
             read: state.GetManyResponse = await session.unary("GetMany", state.GetManyRequest())
             return read.served_at
-        status = await session.status()
-        if status.cluster_id and not status.leader_name:
-            # The node may be left over from a cluster that was recovered elsewhere.
-            await session.unary("GetMany", state.GetManyRequest())
-            status = await session.status()
-        await session.reject_mixed_clusters(status)
+        status = await status_of_only_cluster(session)
     except StatehouseError as error:
         raise TransactionAbortedError(f"nothing was committed: {error}", error) from None
     return status.commit_ts

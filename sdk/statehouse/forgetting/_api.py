@@ -59,7 +59,8 @@ async def forget(
             namespace is only proposed unless its labels identify the customer, and so is any name
             under which another customer's run wrote. The writer is unknown for what was imported,
             or written outside a graph or in a thread without a user, so name only the customer's
-            own memories.
+            own memories. Without a filter, a namespace in which several customers wrote is only
+            proposed.
         check: Texts that must no longer occur, such as an email address. All history is searched
             for them, and what has them is proposed. They are not stored.
         erase: The names of the proposals to erase.
@@ -80,6 +81,7 @@ async def forget(
     Raises:
         ForgetIncompleteError: The report has problems. A dry run never raises this.
         InvalidRequestError: An argument is invalid, or a decision cannot apply. Nothing was erased.
+        MixedClustersError: The client's addresses belong to two clusters. Nothing was erased.
         NotFoundError: Only memories were named, and one never existed. Nothing was erased.
         StatehouseError: No report could be made, as when the cluster is unavailable. Part of the
             data may be erased.

@@ -24,7 +24,8 @@ class Item(Model):
         why: Why it was proposed, or why it is not erased, in words. May be empty.
         forks: For a selected or shared item, the forks that would be erased with it.
         other_writers: For a proposed memory or namespace, the other customers who are known to
-            have written there, such as `user_id=u2`.
+            have written there, such as `user_id=u2`. One with the customer's own id is named by
+            what sets them apart, such as `tenant=globex`.
     """
 
     name: str

@@ -192,14 +192,16 @@ async def memories_at(
 # -- By the user of the run that wrote them --------------------------------------------------------
 
 
-async def written_for_users(client: AsyncStatehouse, user_ids: Collection[str]) -> list[Address]:
-    """Return the memories that have a version whose run named one of these users."""
-    found = set()
+async def written_for_users(
+    client: AsyncStatehouse, user_ids: Collection[str]
+) -> list[MemoryVersion]:
+    """Return the readable versions whose run named one of these users, ordered by memory."""
+    found = []
     for users in batched(map(attribute_value, user_ids), SEARCH_TEXTS_MAX):
         for version in await client.tooling.find_memories(users=users):
             if version.is_readable:
-                found.add(address_of(version))
-    return sorted(found)
+                found.append(version)
+    return sorted(found, key=address_of)
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------

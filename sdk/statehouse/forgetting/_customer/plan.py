@@ -19,6 +19,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
+from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._threads.filters import ThreadFilter
@@ -157,7 +158,7 @@ class Planner:
         """Return what a name stands for. If it is missing, the threads are still to be erased."""
         if items := await memories.resolve_name(self._client, name):
             if not self._request.filter:
-                return items
+                return [await self._proposed_if_several_wrote(item) for item in items]
             judged = [await self._proposed_if_doubtful(item, name) for item in items]
             return [item for item in judged if item is not None]
         if not self._request.filter:
@@ -171,6 +172,39 @@ class Planner:
                 " or leave it out if no customer has memories there"
             )
         return []
+
+    async def _proposed_if_several_wrote(self, named: Item) -> Item:
+        """Make a namespace that is named without a filter a proposal, unless it is one customer's.
+
+        The operator may have typed `memories` for `memories/u1`. A single memory is exactly what
+        they have named, whoever wrote it.
+        """
+        if not named.is_memory_namespace:
+            return named
+        # One run can name a customer by several ids, such as user_id=42 and langfuse_user_id=ada.
+        # So the writers are one customer if some id is common to all of them.
+        ids_of_writers: list[set[str]] = []
+        thread_names: set[str] = set()
+        for version in await memories.readable_versions(self._client, named.address):
+            if version.users:
+                ids_of_writers.append(set(version.users))
+            else:
+                thread_names.update(version.threads)
+        for agent_id in await memories.agents_of_threads(self._client, thread_names):
+            with self._noting_denial():
+                if users := await self._threads.users_of(agent_id):
+                    ids_of_writers.append({user.id for user in users})
+        if not ids_of_writers or set.intersection(*ids_of_writers):
+            return named
+
+        user_name = user_metadata()[0]  # Any name for users finds an id under all of them.
+        writers = [User(user_name, user_id) for user_id in sorted(set.union(*ids_of_writers))]
+        count = _key_count(await self._dry_run(named))
+        why = (
+            f"{describe_users(writers)} wrote in this namespace, so its {count:,} item(s) may be"
+            " several customers'"
+        )
+        return replace(named, state="proposed", why=why, other_writers=tuple(writers))
 
     async def _proposed_if_doubtful(self, named: Item, name: str) -> Item | None:
         """Make a named memory or namespace a proposal if it may be someone else's too.
@@ -217,10 +251,24 @@ class Planner:
             elif own_ids.isdisjoint(version.users):
                 # A version records only ids, and any name for users finds an id under all of them.
                 others.update(User(min(own_users), user_id) for user_id in version.users)
+            else:
+                others.update(await self._other_tenants(version))
         for agent_id in await memories.agents_of_threads(self._client, thread_names):
             with self._noting_denial():
                 others.update(await self._threads.other_customers_of(agent_id))
         return sorted(others)
+
+    async def _other_tenants(self, version: MemoryVersion) -> list[User]:
+        """Return who else wrote a version that has the customer's id, such as `tenant=globex`.
+
+        A version records no tenant, so only its thread can say, for as long as that is stored.
+        """
+        others = []
+        if self._threads.may_name_tenant:
+            for agent_id in await memories.agents_of_threads(self._client, version.threads):
+                with self._noting_denial():
+                    others += await self._threads.other_tenants_of(agent_id)
+        return others
 
     async def _may_be_mistyped(self, now: datetime) -> bool:
         """Return whether a filter that matches nothing may have missed the customer's threads.
@@ -346,7 +394,11 @@ class Planner:
             group = "" if is_contested else own.name
             for address, versions in (await memories.memories_at(self._client, own)).items():
                 await self._propose_by_name(address, versions, group=group)
-        for address in await memories.written_for_users(self._client, customer_ids):
+        written = []
+        for version in await memories.written_for_users(self._client, customer_ids):
+            if not await self._other_tenants(version):
+                written.append(memories.address_of(version))
+        for address in dict.fromkeys(written):
             self._propose("memory", address, why="a run of the customer wrote it")
 
     async def _propose_by_name(
@@ -355,6 +407,7 @@ class Planner:
         """Propose a memory whose name has the customer's id, unless that is a coincidence.
 
         If user 2 wrote `memories/1/2/home`, the 1 is something else, such as their organization.
+        Likewise, `globex/7/home` is not about user 7 of acme if user 7 of globex wrote it.
         """
         others = await self._other_writers(versions)
         is_someone_elses = any(memories.is_named_after(address, user.id) for user in others)

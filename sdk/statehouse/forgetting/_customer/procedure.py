@@ -49,6 +49,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
+from statehouse._bridge import require_one_cluster
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -105,6 +106,7 @@ async def preview(
         NotFoundError: The request names only memories, and one of them never existed.
     """
     client = client.with_options(stale=False)
+    await require_one_cluster(client)
     found = await (search or check.Search()).run(client, request.checks, progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     await _reject_ineffective_decisions(client, plan)
@@ -151,6 +153,7 @@ async def forget(
     """
     request.check_reason(reason, actor)
     client = client.with_options(stale=False)
+    await require_one_cluster(client)
     run_id = request.run_id if request.may_store_run_id else ""
     metadata = {"actor": actor, "reason": reason, "run_id": run_id}
 

@@ -129,6 +129,21 @@ class ThreadHistory:
                 return True
         return False
 
+    def values_instead_of(self, wanted: Labels) -> list[tuple[str, str]]:
+        """Return its values of the wanted names for which it has never had the wanted value.
+
+        For `tenant=acme`, that may be `[("tenant", "globex")]`. It is empty for a thread without a
+        tenant, and for one that has had both.
+        """
+        pairs = []
+        for name, (wanted_value,) in self._without_users(wanted).metadata.items():
+            values: set[str] = set()
+            for labels in (self.last_labels, *self.runs):
+                values.update(labels.metadata.get(name, ()))
+            if wanted_value not in values:
+                pairs += [(name, value) for value in sorted(values) if value]
+        return pairs
+
     def is_latest_value_unknown(self, wanted: Labels) -> bool:
         """Return whether a wanted name has several values, and no run says which is the latest."""
         if not self.accumulates_labels:

@@ -254,7 +254,11 @@ class ThreadSelector:
         values = (await self.history_of(agent_id)).values
         if self._wanted_users:
             own_ids = {attribute_value(user_id) for user_id in self._wanted_users.values()}
-            return [user for user in users_in(values) if user.id not in own_ids]
+            users = users_in(values)
+            other_users = [user for user in users if user.id not in own_ids]
+            if users and not other_users:
+                return await self.other_tenants_of(agent_id)
+            return other_users
 
         # The filter's own names stand for the customer: for `account=7`, account=8 is another one.
         others = []
@@ -265,6 +269,20 @@ class ThreadSelector:
         if others or await self.examine(agent_id) is not None:
             return others
         return users_in(values)
+
+    @property
+    def may_name_tenant(self) -> bool:
+        """Whether the filter has other metadata beside a user. Any of it may be their tenant."""
+        return bool(self._wanted_users and self._wanted_labels.metadata)
+
+    async def other_tenants_of(self, agent_id: str) -> list[User]:
+        """Return what makes a thread with the customer's id someone else's.
+
+        For `tenant=acme user_id=7`, user 7 of another tenant is another customer, who is reported
+        as `tenant=globex`.
+        """
+        history = await self.history_of(agent_id)
+        return [User(*pair) for pair in history.values_instead_of(self._wanted_labels)]
 
     async def why_shared(self, agent_id: str, forks: Iterable[str]) -> str:
         """Explain who else would lose data if a thread were erased. Empty if nobody would.
