@@ -22,7 +22,7 @@ from statehouse.cli.main import run
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import _expiry, _memory
 from statehouse.forgetting._customer import requests
-from statehouse.forgetting._customer.model import Address
+from statehouse.forgetting._customer.model import LIMITS, RUNNING_TURNS, Address
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import REQUESTS
 from statehouse.integrations.langgraph._saver import tracebacks
@@ -303,6 +303,50 @@ def test_a_repeat_finishes_an_interrupted_erasure(client, ctl, monkeypatch, comm
     assert "bob" not in holders(client)
 
 
+def test_forget_warns_that_a_running_turn_may_record_a_shared_memory(client, bot, ctl):
+    arguments, outputs = ("forget", "user_id=ada", f"--erase={CASE}", f"--check={EMAIL}"), []
+    assert RUNNING_TURNS not in ctl(*arguments, "--dry-run")
+    bot.meanwhile = lambda: outputs.append(ctl(*arguments, *CONFIRMED))
+    bot.say("cyd")
+    assert holders(client) == {"cyd"}
+    assert RUNNING_TURNS in outputs[0]
+
+    assert forgetting.forget(client, **ADA, erase=[CASE]).warnings == (RUNNING_TURNS,)
+    assert not holders(client)
+
+
+@pytest.mark.parametrize(
+    ("records", "name"), [(True, "memories/ada/note"), (True, "profiles/ada"), (False, CASE)]
+)
+def test_forget_does_not_warn_of_the_customers_own_memory_or_without_records(client, records, name):
+    bot = Bot(client, record_requests=records)
+    bot.say("ada", EMAIL if name == CASE else "Hello")
+    *labels, key = name.split("/")
+    bot.store.put(tuple(labels), key, {"text": EMAIL})
+    report = forgetting.forget(client, **ADA, erase=[name])
+    assert name in [item.name for item in report.erased]
+    assert report.warnings == ()
+
+
+@pytest.mark.parametrize("records", [False, True])
+def test_memory_erase_says_what_it_may_have_left(client, ctl, records):
+    Bot(client, record_requests=records).say("ada", EMAIL)
+    assert RUNNING_TURNS not in ctl("memory", "erase", CASE, "--dry-run")
+    output = ctl("memory", "erase", CASE, "--reason=test")
+    assert LIMITS in output
+    assert (RUNNING_TURNS in output) == records
+
+
+@pytest.mark.parametrize("records", [False, True])
+@pytest.mark.slow
+def test_the_console_mentions_the_records_beside_the_choice(url, client, records):
+    Bot(client, record_requests=records).say("ada", EMAIL)
+    with running_console(url) as address:
+        page = get(Browser(address), f"/forget?ns={client.namespace}&where=user_id=ada")
+    assert CASE in text_of(page)
+    assert ("also erases all recorded model requests" in text_of(page)) == records
+
+
 def test_memory_erase_counts_the_requests_and_erases_the_memory_first(client, bot, ctl):
     preview = ctl("memory", "erase", CASE, "--dry-run")
     assert "would erase the recorded model requests of 2 thread(s)" in preview
@@ -326,6 +370,8 @@ def test_the_console_previews_and_erases_the_requests(url, client, bot):
         result = text_of(submit(browser, erase).text)
         assert "It also erased the recorded model requests of 2" in result
         assert "All members have purged" in result
+        assert RUNNING_TURNS in result
+        assert "This covers one namespace" in result
         assert holders(client) == {"ada"}
 
         bot.store.put(("cases",), "c1", {"text": "zebra"})
@@ -334,6 +380,7 @@ def test_the_console_previews_and_erases_the_requests(url, client, bot):
         assert "The recorded model requests of 1 thread(s)" in text_of(page)
         result = text_of(submit(browser, forget, **fields_in(page), understood="on").text)
         assert "The recorded model requests of 1 thread(s)" in result
+        assert RUNNING_TURNS in result
         assert not holders(client, "zebra")
 
 

@@ -7,7 +7,12 @@ from statehouse import AsyncStatehouse
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
-from statehouse.forgetting._customer.model import Address, ProgressCallback, RecordedRequests
+from statehouse.forgetting._customer.model import (
+    RUNNING_TURNS,
+    Address,
+    ProgressCallback,
+    RecordedRequests,
+)
 from statehouse.forgetting._failures import interruption
 from statehouse.models.retention import ErasureStatus
 
@@ -24,9 +29,16 @@ class MemoryErasure:
     status: ErasureStatus
     requests: RecordedRequests
 
+    @property
+    def warnings(self) -> list[str]:
+        """Sentences about what may come back after the erasure."""
+        may_be_recorded = self.requests.namespace_has_recorded and not self.status.dry_run
+        return [RUNNING_TURNS] if may_be_recorded else []
+
     def to_dict(self) -> dict[str, Any]:
         """Return a JSON-compatible dict."""
-        return self.status.to_dict() | {"recorded_requests": self.requests.to_dict()}
+        additions = {"recorded_requests": self.requests.to_dict(), "warnings": self.warnings}
+        return self.status.to_dict() | additions
 
 
 @for_both_clients

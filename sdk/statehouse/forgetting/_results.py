@@ -60,6 +60,8 @@ class Report(Model):
             and are no problem. If they are the customer's, pass their namespace in `memories=`.
         recorded_requests: The threads that read an erased memory, and whose recorded model requests
             this call has erased, or would erase. Their conversations stay.
+        warnings: What may come back although the call has succeeded, and what to do, in words. A
+            running turn may still record an erased memory that is not named after the customer.
     """
 
     problems: tuple[str, ...]
@@ -76,6 +78,7 @@ class Report(Model):
     imported_for_others: int = 0
     written_by_others: tuple[str, ...] = ()
     recorded_requests: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -120,6 +123,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         imported_for_others=report.imported_for_others,
         written_by_others=report.written_by_others,
         recorded_requests=report.requests.threads,
+        warnings=tuple(report.warnings),
     )
 
 

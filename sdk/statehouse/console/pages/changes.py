@@ -182,6 +182,7 @@ async def _erase_with_progress(
             erased=result and result.status,
             error=error,
             requests=result and result.requests,
+            warnings=result.warnings if result else [],
         )
 
     page = await context.render("erasing.html", name=memory.name)

@@ -30,6 +30,10 @@ LIMITS: Final = (
     "This covers one namespace. Names, reasons, backups, and text that your application copied"
     " elsewhere or still holds are not erased."
 )
+RUNNING_TURNS: Final = (
+    "A turn that was running during the erasure may still record an erased memory in its model"
+    " requests. Repeat this erasure once such turns have ended."
+)
 UNREADABLE: Final = "you may not read every agent in this namespace, so data may have been missed"
 
 REQUESTS_GROUP: Final = "recorded-requests"
@@ -133,6 +137,10 @@ class Request:
         if user_conditions(self.filter):
             return not self.customer_ids.isdisjoint(labels)
         return bool(self.customer_ids) and self.customer_ids.issubset(labels)
+
+    def is_named_after_customer(self, memory: "Address") -> bool:
+        """Return whether the name of a memory or namespace of the store identifies the customer."""
+        return self.names_customer(tuple(unquote(part) for part in memory.name.split("/")))
 
     @property
     def run_id(self) -> str:
@@ -352,12 +360,14 @@ class RecordedRequests(Model):
         failures: For each thread whose requests remain, why they do.
         kept: The threads whose requests the operator has decided to keep.
         is_incomplete: Whether there may be further threads, which the caller may not read.
+        namespace_has_recorded: Whether any thread has recorded, so that readers were looked for.
     """
 
     threads: tuple[str, ...] = ()
     failures: dict[str, str] = field(default_factory=dict)
     kept: tuple[str, ...] = ()
     is_incomplete: bool = False
+    namespace_has_recorded: bool = False
 
     @property
     def summary(self) -> str:
@@ -605,6 +615,19 @@ class Report:
         return " ".join(sentences)
 
     @property
+    def warnings(self) -> list[str]:
+        """Sentences about what may come back after the erasure, even if it has succeeded."""
+        # The customer's own runs are stopped, and others rarely read what is named after them. A
+        # shared memory such as `cases/17` may be in the prompt of anyone's running turn.
+        has_erased_shared_memory = any(
+            item.address.is_in_store and not self.request.is_named_after_customer(item.address)
+            for item in self.having("erased")
+        )
+        if has_erased_shared_memory and self.requests.namespace_has_recorded:
+            return [RUNNING_TURNS]
+        return []
+
+    @property
     def problems(self) -> list[str]:
         """After `forget`: why the request has not succeeded. Empty if it has."""
         problems = []
@@ -679,4 +702,5 @@ class Report:
         document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)
+        document["warnings"] = self.warnings
         return document

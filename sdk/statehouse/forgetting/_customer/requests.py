@@ -60,6 +60,8 @@ async def find(
 ) -> RecordedRequests:
     """Return the threads that have recorded requests, and read some memories. It writes nothing.
 
+    Call it only if `has_recorded`.
+
     Args:
         client: The client.
         progress: Receives the current step.
@@ -91,6 +93,7 @@ async def find(
         threads=tuple(thread for thread in threads if thread not in denied),
         failures=dict.fromkeys(sorted(denied), _DENIED),
         is_incomplete=is_incomplete,
+        namespace_has_recorded=True,
     )
 
 
