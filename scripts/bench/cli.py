@@ -25,7 +25,7 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
-    "follower_reads": "a turn with and without reads on followers; `saturation` runs it too",
+    "follower_reads": 'reads on followers, also with durability="exit"; `saturation` runs it too',
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
     "long_run": "disk and CPU time of a run of 434 model calls, on create_agent and deepagents",

@@ -53,6 +53,7 @@ _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
     "sizing": sizing.figures,
     "node_memory": sizing.memory,
     "follower_reads": sizing.follower_reads,
+    "both_settings": sizing.both_settings,
 }
 
 

@@ -47,8 +47,27 @@ def follower_reads(reports: Mapping[str, Report]) -> str:
     """Return a table of what reads on followers save and cost."""
     if (report := reports.get("follower_reads")) is None:
         return "Not measured."
-    table = tables.summary(report.rows, subject="Reads on followers")
+    rows = [row for row in report.rows if "Reads on followers" in row.samples]
+    table = tables.summary(rows, subject="Reads on followers")
     return f"{table}\n\n{excerpts.sources({'follower_reads': report})}"
+
+
+def both_settings(reports: Mapping[str, Report]) -> str:
+    """Return sentences on what reads on followers and `durability="exit"` save together."""
+    report = reports.get("follower_reads")
+    rows = [row for row in report.rows if "Both settings" in row.samples] if report else []
+    if report is None or not rows:
+        return "Not measured."
+    [row] = rows
+    factors = [1 / ratio for ratio in row.ratios("Neither")]
+    both_ms, exit_ms, neither_ms = (median(times_ms) for times_ms in row.samples.values())
+    return (
+        "Together, the first two cut the busiest node's CPU time per turn by **a factor of"
+        f" {median(factors):.1f}** ({min(factors):.1f} to {max(factors):.1f} in"
+        f" {len(factors)} paired rounds). A support agent's turn took {neither_ms:.1f} ms with"
+        f' neither setting, {exit_ms:.1f} ms with `durability="exit"` alone, and {both_ms:.1f} ms'
+        f" with both. {excerpts.sources({'follower_reads': report})}"
+    )
 
 
 def _capacity(report: Report) -> str:

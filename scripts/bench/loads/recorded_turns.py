@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import count, cycle
 from typing import Any, Final
 from unittest.mock import patch
@@ -104,7 +105,7 @@ class _Recorder:
         self.turns.append(turn)
 
 
-async def _record(endpoint: dict[str, Any], turns: int) -> list[_Turn]:
+async def _record(endpoint: dict[str, Any], turns: int, durability: str) -> list[_Turn]:
     """Record the writing of a customer's profile, and then that many turns."""
     recorder = _Recorder()
     # The client that replays a read decides whether a follower may serve it.
@@ -113,7 +114,7 @@ async def _record(endpoint: dict[str, Any], turns: int) -> list[_Turn]:
         await agents.write_faq()
         await recorder.record(agents.write_profiles, agents)
         for _ in range(turns):
-            await recorder.record(agents.one_turn_each, agents)
+            await recorder.record(partial(agents.one_turn_each, durability), agents)
     return recorder.turns
 
 
@@ -236,9 +237,13 @@ async def _fill(conversation: _Conversation) -> None:
 
 @asynccontextmanager
 async def recorded_turns(
-    _process: int, endpoint: dict[str, Any], conversations: int, recorded: int
+    _process: int,
+    endpoint: dict[str, Any],
+    conversations: int,
+    recorded: int,
+    durability: str = "async",
 ) -> AsyncIterator[RecordedTurns]:
-    turns = await _record(endpoint, recorded)
+    turns = await _record(endpoint, recorded, durability)
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(connect(endpoint)) for _ in range(CONNECTIONS)]
         yield RecordedTurns(turns, [client._session for client in clients], conversations)

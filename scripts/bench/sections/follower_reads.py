@@ -1,4 +1,7 @@
-"""What the client's setting `follower_reads` saves the busiest node, and what it costs a turn."""
+"""What the client's setting `follower_reads` saves the busiest node, and what it costs a turn.
+
+It also measures what that setting saves together with LangGraph's `durability="exit"`.
+"""
 
 from collections.abc import Iterator
 from functools import partial
@@ -15,46 +18,80 @@ from scripts.bench.servers import start_statehouse
 from scripts.bench.workers import Load
 
 ROUNDS: Final = 4
-"""An even number, so that each setting goes first equally often."""
+"""One for each combination of the settings, so that each goes first equally often."""
 CONVERSATIONS: Final = 48
+ON: Final = "Reads on followers"
 OFF: Final = "Reads on the leader"
-SETTINGS: Final = {"Reads on followers": True, OFF: False}
+SETTINGS: Final = {ON: True, OFF: False}
+BOTH: Final = "Both settings"
+EXIT: Final = 'Only durability="exit"'
+NEITHER: Final = "Neither"
 
 
-def _cpu_time(run: Run) -> Iterator[Row]:
-    """Both settings continue the same conversations on one cluster, by the same number of turns."""
-    cluster = start_statehouse(run)
-    conversations, turns = (4, 2) if run.quick else (CONVERSATIONS, TURNS_PER_SUMMARY)
-    needed_turns = run.rounds * len(SETTINGS) * (1 + turns)
-    log("recording a conversation")
-    recorded = PREPARED_TURNS_MAX + needed_turns
-    # A node verifies a thread when it first reads it, which the followers then do while it fills.
-    endpoint = cluster.endpoint() | {"follower_reads": True}
-    load = Load(workers.start(run), recorded_turns, endpoint, conversations, recorded)
-    log("filling the threads")
-    load.call("prepare", needed_turns)
-    clocks = [cpu_clock([pid]) for pid in cluster.pids]
+class _Replay:
+    """A cluster, and conversations that repeat a recording of one durability.
 
-    def sample(setting: str) -> dict[str, float]:
-        log(setting.lower())
+    Both settings of `follower_reads` continue the same conversations, by the same number of turns.
+    """
+
+    def __init__(self, run: Run, durability: str) -> None:
+        self._cluster = start_statehouse(run)
+        self.conversations, self._turns = (
+            (4, 2) if run.quick else (CONVERSATIONS, TURNS_PER_SUMMARY)
+        )
+        needed_turns = run.rounds * len(SETTINGS) * (1 + self._turns)
+        log(f"recording a conversation with durability={durability}")
+        recorded = PREPARED_TURNS_MAX + needed_turns
+        # A node verifies a thread when it first reads it, which followers then do while it fills.
+        endpoint = self._cluster.endpoint() | {"follower_reads": True}
+        arguments = endpoint, self.conversations, recorded, durability
+        self._load = Load(workers.start(run), recorded_turns, *arguments)
+        log("filling the threads")
+        self._load.call("prepare", needed_turns)
+        self._durability = durability
+
+    def sample(self, *, follower_reads: bool) -> dict[str, float]:
+        """Return the CPU time per turn of the busiest node, and of all nodes."""
+        log(f"durability={self._durability}, follower_reads={follower_reads}")
         # A turn that is not measured opens the connections, and warms the readers' caches.
-        load.call("take_turns", 1, SETTINGS[setting])
+        self._load.call("take_turns", 1, follower_reads)
+        clocks = [cpu_clock([pid]) for pid in self._cluster.pids]
         before_s = [clock() for clock in clocks]
-        load.call("take_turns", turns, SETTINGS[setting])
+        self._load.call("take_turns", self._turns, follower_reads)
         nodes_ms = [
-            (clock() - start_s) * 1000 / (conversations * turns)
+            (clock() - start_s) * 1000 / (self.conversations * self._turns)
             for clock, start_s in zip(clocks, before_s, strict=True)
         ]
         return {"busiest": max(nodes_ms), "all": sum(nodes_ms)}
 
-    samples = run.paired({name: partial(sample, name) for name in SETTINGS}, at_full_load=True)
-    title = f"CPU time per turn, {conversations} at once"
-    yield Row(f"{title}: busiest node", "ms", samples["busiest"], Target(0.7, OFF))
-    yield Row(f"{title}: all three nodes", "ms", samples["all"], Target(1, OFF))
-    rates = {name: [1000 / ms for ms in times_ms] for name, times_ms in samples["busiest"].items()}
+    def close(self) -> None:
+        self._load.close()
+        self._cluster.stop()
+
+
+def _cpu_time(run: Run) -> Iterator[Row]:
+    """Each round samples all four combinations of the two settings."""
+    default, at_exit = _Replay(run, "async"), _Replay(run, "exit")
+    samplers = {
+        ON: partial(default.sample, follower_reads=True),
+        OFF: partial(default.sample, follower_reads=False),
+        BOTH: partial(at_exit.sample, follower_reads=True),
+        EXIT: partial(at_exit.sample, follower_reads=False),
+    }
+    samples = run.paired(samplers, at_full_load=True)
+    default.close()
+    at_exit.close()
+
+    busiest = {name: samples["busiest"][name] for name in SETTINGS}
+    all_nodes = {name: samples["all"][name] for name in SETTINGS}
+    title = f"CPU time per turn, {default.conversations} at once"
+    yield Row(f"{title}: busiest node", "ms", busiest, Target(0.7, OFF))
+    yield Row(f"{title}: all three nodes", "ms", all_nodes, Target(1, OFF))
+    rates = {name: [1000 / ms for ms in times_ms] for name, times_ms in busiest.items()}
     yield Row("Calculated limit on three machines", "turns/s", rates, higher_is_better=True)
-    load.close()
-    cluster.stop()
+
+    combined = {name: samples["busiest"][name] for name in (BOTH, EXIT)} | {NEITHER: busiest[OFF]}
+    yield Row(f"{title}, by setting: busiest node", "ms", combined)
 
 
 def _latency(run: Run) -> Iterator[Row]:

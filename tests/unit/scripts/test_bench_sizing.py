@@ -63,3 +63,14 @@ def test_missing_results_are_not_hidden():
     assert sizing.memory({}) == "Not measured."
     with pytest.raises(LookupError, match="Leader CPU"):
         sizing.figures({"turn": report({"A renamed row": 1.0})})
+
+
+def test_the_factor_of_both_settings_is_paired_within_each_round():
+    samples = {"Both settings": [5, 10, 2], "Only exit": [6, 12, 8], "Neither": [10, 30, 8]}
+    followers = Row("Followers", "ms", {"Reads on followers": [7], "Reads on the leader": [10]})
+    rows = [followers, Row("Combined", "ms", samples)]
+    reports = {"follower_reads": Report(rows, {"Date": "2027-01-01"}, 3, False)}
+    text = sizing.both_settings(reports)
+    for figure in ("**a factor of 3.0** (2.0 to 4.0", "10.0 ms with neither", "5.0 ms with both"):
+        assert figure in text
+    assert "Combined" not in sizing.follower_reads(reports)
