@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.transaction import AsyncTransaction
-from statehouse._calls import cluster, reads
+from statehouse._calls import cluster, erasure, ownership, reads
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import (
     AsyncSession,
@@ -22,14 +22,18 @@ from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
 from statehouse._transport.local.transport import LocalTransport
 from statehouse._values.codec import Encoded
+from statehouse._wire import requests
 from statehouse._wire.requests import RollbackGuard
 from statehouse.config import ClientConfig
+from statehouse.models.events import ErasureChange
 from statehouse.models.history import Head
+from statehouse.models.retention import ErasureStatus
 from statehouse.models.state import Get, Scan
 
 __all__ = [
     "Location",
     "RollbackGuard",
+    "erase_examined",
     "inline_view",
     "is_node_kept",
     "keep_node_if_dropped",
@@ -81,6 +85,37 @@ async def read_changed(
     request = _scope(client).read_changed(queries)
     results: list[Any] = (await _session(client).run(reads.read_many, request))[0]
     return results
+
+
+async def erase_examined(
+    client: AsyncStatehouse,
+    agent_id: str,
+    change: ErasureChange,
+    *,
+    examined_at: int,
+    remove: bool,
+    metadata: dict[str, Any],
+) -> ErasureStatus:
+    """Like `client.erase` without `forks` or a wait, if what it covers is as it was examined.
+
+    Raises:
+        ConflictError: A commit after `examined_at` wrote a covered key, or forked an agent that is
+            covered as a whole. With `remove`, the same holds for the forks that remain. A prefix
+            also conflicts with any other erasure in its agent.
+    """
+    request = erasure.ErasureRequest(
+        client.namespace,
+        agent_id,
+        change,
+        reason=metadata.get("reason", ""),
+        metadata=requests.metadata(**metadata),
+        forks=False,
+        remove=remove,
+        claims=_scope(client).write_claims(),
+        examined_at=examined_at,
+    )
+    await _session(client).run(ownership.check_erasure, client.namespace, agent_id, change)
+    return await _session(client).run(erasure.erase, request, 0, None)
 
 
 def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded) -> None:

@@ -327,7 +327,7 @@ def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> Non
 class InlineSession:
     """Lets an `AsyncStatehouse` use a `BlockingSession`, so that `run_inline` can drive its calls.
 
-    It supports reads, transactions and streams, but not leases, which need background renewal.
+    It supports reads, transactions, streams and leases.
     """
 
     is_blocking = False
@@ -340,6 +340,19 @@ class InlineSession:
     def jitter(self) -> float:
         """As `Session.jitter`."""
         return self._session.jitter()
+
+    def repeat(
+        self,
+        wait_s: float,
+        call: Callable[[Session, *Arguments], Coroutine[Any, Any, float | None]],
+        *arguments: *Arguments,
+    ) -> Callable[[], object]:
+        """As `BlockingSession.repeat`."""
+        return self._session.repeat(wait_s, call, *arguments)
+
+    async def shield(self, work: Coroutine[Any, Any, Result]) -> Result:
+        """Await a call. It never suspends, so nothing can cancel it."""
+        return await work
 
     async def pause(self, seconds: float) -> None:
         """Wait by blocking."""

@@ -16,7 +16,7 @@ _KIND_FIELD: Final = "forget"
 
 @dataclass(frozen=True, slots=True)
 class Erasure:
-    """An item, and the commit that erased it."""
+    """An item, and the commit before which its values are erased, usually the erasure's own."""
 
     item: Item
     commit_ts: int
@@ -40,9 +40,9 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
             continue
         for operation in event.operations:
             change = operation.system_change
-            # An erasure with `before` only waited for the disks, and covered no value.
-            if isinstance(change, ErasureChange) and not change.before:
+            # An erasure of what precedes the first commit only waited for the disks.
+            if isinstance(change, ErasureChange) and change.before != 1:
                 address = Address(operation.agent_id, key=change.key, prefix=change.prefix)
                 item = Item(cast("ItemKind", kind), address)
-                erasures.append(Erasure(item, event.commit_ts))
+                erasures.append(Erasure(item, change.before or event.commit_ts))
     return erasures

@@ -532,6 +532,7 @@ class Report:
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
+        examined_at: For a plan that is to be erased, the last commit before it was read.
     """
 
     request: Request
@@ -545,6 +546,7 @@ class Report:
     check: Check | None = None
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
+    examined_at: int = 0
 
     def with_unknown(self, text: str) -> "Report":
         """Return the report with one more reason why something may be missing, unless it has it."""

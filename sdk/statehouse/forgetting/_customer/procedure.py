@@ -17,8 +17,9 @@ id in their name, what the selected threads wrote, the threads that wrote the se
 until nothing new appears. Beside a filter, a named namespace is certain only if one of its labels
 is the customer's id, and nothing named is certain if another customer's run wrote there.
 
-`forget` erases the selected items that the operator saw in a preview. Its report does not come from
-that work. It is a second plan, in which the node reads back each erasure, and in which anything
+`forget` erases the selected items that the operator saw in a preview, each only if it is still as
+the plan examined it (`erasing.py`). Otherwise it plans again. Its report does not come from
+that work. It is a last plan, in which the node reads back each erasure, and in which anything
 that was missed or written meanwhile is still `selected`. Both plans share their blind spots, so the
 *check* (`check.py`) uses neither: it searches every stored version for texts that the operator
 knows. What it finds is proposed too.
@@ -42,9 +43,9 @@ once for a request, and the gaps are counted from what was first written without
 See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -56,12 +57,11 @@ from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,
     NotFoundError,
-    OutcomeUnknownError,
     PermissionDeniedError,
     StatehouseError,
 )
 from statehouse.forgetting._customer import check, gaps, memories, requests
-from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
+from statehouse.forgetting._customer.erasing import Attempt, Eraser
 from statehouse.forgetting._customer.model import (
     REQUESTS_GROUP,
     UNREADABLE,
@@ -74,7 +74,7 @@ from statehouse.forgetting._customer.model import (
     requests_of,
 )
 from statehouse.forgetting._customer.plan import Planner
-from statehouse.forgetting._failures import failure_of_item, interruption
+from statehouse.forgetting._failures import interruption
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"
@@ -160,14 +160,20 @@ async def forget(
     # What a search finds is only proposed, so this one matters only if a proposal is accepted.
     search = search or check.Search()
     found = await search.run(client, request.checks if request.erase else (), progress)
-    plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
+    attempt = Attempt()
+
+    async def read_plan() -> Report:
+        head = await client.head()
+        report = await Planner(client, request, progress).read(
+            now, occurrences=found.occurrences, just_erased=attempt.erasures
+        )
+        return replace(report, examined_at=head.commit_ts)
+
+    plan = await read_plan()
     await _reject_ineffective_decisions(client, plan)
-    to_erase = _in_erasure_order(plan)
-    if confirmed is not None:
-        to_erase = [item for item in to_erase if item.name in confirmed]
-    attempt = _Attempt()
     try:
-        await _erase_items(client, to_erase, attempt, metadata, progress)
+        eraser = Eraser(client, attempt, metadata, lambda step: progress(f"{ERASING} {step}"))
+        await _erase_selected(plan, read_plan, confirmed, eraser)
 
         # An earlier attempt may have been interrupted before the disks were cleared.
         erased_items = plan.having("erased") + attempt.in_doubt + attempt.erased_items
@@ -192,7 +198,7 @@ async def _verify(
     client: AsyncStatehouse,
     request: Request,
     now: datetime,
-    attempt: "_Attempt",
+    attempt: Attempt,
     search: check.Search,
     progress: ProgressCallback,
 ) -> Report:
@@ -340,27 +346,6 @@ def _is_at_or_below(name: str, namespace: str) -> bool:
     return name == namespace or name.startswith(f"{namespace}/")
 
 
-@dataclass(slots=True)
-class _Attempt:
-    """What one call of `forget` has done.
-
-    Attributes:
-        erasures: One for each erased item, and one for each of its forks.
-        failures: Why each of the other items could not be erased.
-        in_doubt: The failed items whose erasure may have committed.
-        requests: The recorded requests of the erased memories' readers.
-    """
-
-    erasures: list[Erasure] = field(default_factory=list)
-    failures: dict[Address, str] = field(default_factory=dict)
-    in_doubt: list[Item] = field(default_factory=list)
-    requests: RecordedRequests = field(default_factory=RecordedRequests)
-
-    @property
-    def erased_items(self) -> list[Item]:
-        return [erasure.item for erasure in self.erasures]
-
-
 def _in_erasure_order(plan: Report) -> list[Item]:
     """Return the selected items in the order in which to erase them."""
     # The item that was found last goes first. After an interruption, whatever led to a remaining
@@ -380,27 +365,24 @@ def _reads_back_attempts(plan: Report) -> bool:
     return plan.request.may_store_run_id and UNREADABLE not in plan.unknown
 
 
-async def _erase_items(
-    client: AsyncStatehouse,
-    items: list[Item],
-    attempt: _Attempt,
-    metadata: dict[str, Any],
-    progress: ProgressCallback,
+async def _erase_selected(
+    plan: Report,
+    plan_again: Callable[[], Awaitable[Report]],
+    confirmed: Collection[str] | None,
+    eraser: Eraser,
 ) -> None:
-    """Erase items with their forks, without waiting for the disks, and note each result."""
-    for number, item in enumerate(items, start=1):
-        progress(f"{ERASING} {number:,} of {len(items):,}")
-        arguments = item.erase_arguments() | metadata
-        try:
-            status = await client.erase(**arguments, extra=erasure_extra(item), timeout=0)
-        except StatehouseError as error:
-            attempt.failures[item.address] = await failure_of_item(client, error)
-            if isinstance(error, OutcomeUnknownError):
-                attempt.in_doubt.append(item)
-            continue
-        for agent_status in (*status.forks, status):
-            erased = Item(item.kind, item.address.in_agent(agent_status.agent))
-            attempt.erasures.append(Erasure(erased, agent_status.commit_ts))
+    """Erase a plan's selected items. If one has changed, plan again and go on with the rest."""
+    items = _in_erasure_order(plan)
+    if confirmed is not None:
+        items = [item for item in items if item.name in confirmed]
+    async with eraser:
+        while rest := await eraser.erase(items, examined_at=plan.examined_at):
+            addresses = {item.address for item in rest}
+            plan = await plan_again()
+            items = []
+            for item in _in_erasure_order(plan):
+                if item.address in addresses and not _kept_names_erased_with(item, plan):
+                    items.append(item)
 
 
 async def _wait_for_disks(

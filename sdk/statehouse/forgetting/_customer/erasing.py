@@ -1,0 +1,169 @@
+"""Erases the items of a plan, each only if it is still as the plan examined it.
+
+Between a plan and an erasure, another customer may join a thread, fork it, or write in a memory
+namespace. So each commit requires that what it covers is unchanged, and only the forks that the
+plan listed are erased. After a conflict, the caller plans again.
+
+The node cannot tell whose a write is, so the customer's own writes are conflicts too. An item that
+keeps changing is therefore treated differently, but is still never erased unexamined:
+
+- A thread is claimed, which stops its writers until the next plan has decided about it.
+- A memory loses only the versions that the plan examined, which needs no condition. A thread cannot
+  be cut like that, because its later checkpoints build on the earlier ones.
+"""
+
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, Self
+
+from statehouse import AsyncLease, AsyncStatehouse
+from statehouse._bridge import erase_examined
+from statehouse.errors import (
+    ConflictError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    StatehouseError,
+)
+from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
+from statehouse.forgetting._customer.model import Address, Item, ProgressCallback, RecordedRequests
+from statehouse.forgetting._failures import failure_of_item
+from statehouse.models.events import ErasureChange
+from statehouse.models.retention import ErasureStatus
+
+_BUSY_CONFLICTS: Final = 3
+"""After so many conflicts, an item is not expected to pause."""
+_CONFLICTS_MAX: Final = 10
+_KEPT_CHANGING: Final = (
+    "it was written again each time that it had been examined; stop its writer, or get the"
+    " permission to write it, and repeat the request"
+)
+
+
+@dataclass(slots=True)
+class Attempt:
+    """What one call of `forget` has done.
+
+    Attributes:
+        erasures: One for each erased item, and one for each of its forks.
+        failures: Why each of the other items could not be erased.
+        in_doubt: The failed items whose erasure may have committed.
+        requests: The recorded requests of the erased memories' readers.
+    """
+
+    erasures: list[Erasure] = field(default_factory=list)
+    failures: dict[Address, str] = field(default_factory=dict)
+    in_doubt: list[Item] = field(default_factory=list)
+    requests: RecordedRequests = field(default_factory=RecordedRequests)
+
+    @property
+    def erased_items(self) -> list[Item]:
+        return [erasure.item for erasure in self.erasures]
+
+
+class Eraser:
+    """Erases the items of one request. Leaving its `async with` block releases its claims."""
+
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        attempt: Attempt,
+        metadata: dict[str, Any],
+        progress: ProgressCallback,
+    ) -> None:
+        self._client = client
+        self._attempt = attempt
+        self._metadata = metadata
+        self._progress = progress
+        self._conflicts: Counter[Address] = Counter()
+        self._claims = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._claims.aclose()
+
+    async def erase(self, items: list[Item], *, examined_at: int) -> list[Item]:
+        """Erase items in order, without waiting for the disks, and note each result.
+
+        Returns:
+            The first item that has changed since `examined_at`, and all after it.
+
+        Raises:
+            StatehouseError: The cluster no longer answers.
+        """
+        erased: set[Address] = set()
+        for index, item in enumerate(items):
+            self._progress(f"{index + 1:,} of {len(items):,}")
+            try:
+                await self._erase_with_forks(item, examined_at, erased)
+            except ConflictError:
+                if self._conflicts[item.address] < _CONFLICTS_MAX:
+                    return items[index:]
+                self._attempt.failures[item.address] = _KEPT_CHANGING
+            except StatehouseError as error:
+                self._attempt.failures[item.address] = await failure_of_item(self._client, error)
+                if isinstance(error, OutcomeUnknownError):
+                    self._attempt.in_doubt.append(item)
+        return []
+
+    async def _erase_with_forks(self, item: Item, examined_at: int, erased: set[Address]) -> None:
+        """Erase an item, except at the addresses in `erased`: a fork may be an item of its own."""
+        # Forks go first: after a crash the item is still there, and leads to the rest of them.
+        for agent_id in (*item.forks, item.address.agent_id):
+            part = Item(item.kind, item.address.in_agent(agent_id))
+            if part.address in erased:
+                continue
+            is_busy = self._conflicts[item.address] >= _BUSY_CONFLICTS
+            try:
+                status = await self._commit(part, examined_at, is_busy=is_busy)
+            except ConflictError:
+                self._conflicts[item.address] += 1
+                if self._conflicts[item.address] >= _BUSY_CONFLICTS and _is_removed(item):
+                    await self._try_claim(agent_id)
+                raise
+            except PermissionDeniedError:
+                if part.address == item.address:
+                    raise
+                continue  # The report proposes the fork, if it has values of its own.
+            erased.add(part.address)
+            self._attempt.erasures.append(Erasure(part, status.before or status.commit_ts))
+
+    async def _commit(self, item: Item, examined_at: int, *, is_busy: bool) -> ErasureStatus:
+        address = item.address
+        metadata = self._metadata | {"extra": erasure_extra(item)}
+        # Recorded requests are erased whoever made them, so a change decides nothing.
+        if item.kind == "requests":
+            return await self._client.erase(**address.erase_scope(), timeout=0, **metadata)
+        try:
+            return await erase_examined(
+                self._client,
+                address.agent_id,
+                ErasureChange(address.key, address.prefix, 0),
+                examined_at=examined_at,
+                remove=_is_removed(item),
+                metadata=metadata,
+            )
+        except ConflictError:
+            if _is_removed(item) or not is_busy:
+                raise
+        examined_versions = address.erase_scope() | {"before": examined_at + 1}
+        return await self._client.erase(**examined_versions, timeout=0, **metadata)
+
+    async def _try_claim(self, agent_id: str) -> None:
+        """Stop an agent's writers, unless it is claimed already or the caller may not write it."""
+        claim = self._client.claim(agent_id, timeout=0, holder="forget")
+        with suppress(StatehouseError):
+            await claim.acquire()
+            self._claims.push_async_callback(_release, claim)
+
+
+async def _release(claim: AsyncLease) -> None:
+    with suppress(StatehouseError):  # The removal of its agent has ended it.
+        await claim.release()
+
+
+def _is_removed(item: Item) -> bool:
+    """Return whether an item's erasure also removes its agent, as it does a thread's."""
+    return bool(item.erase_arguments()["remove"])

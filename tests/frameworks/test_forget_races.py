@@ -1,0 +1,170 @@
+"""`forget` erases only what its plan examined, whoever writes between the plan and a commit."""
+
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+from statehouse._calls import erasure
+from statehouse.forgetting import ForgetIncompleteError, forget
+from statehouse.integrations.chat import Chat
+from statehouse.integrations.langgraph import StatehouseStore
+
+from statehouse import StaleOwnerError, Statehouse
+from tests.frameworks.forget_support import history_of, write_in_run
+
+ADA = {"metadata": {"user_id": "ada"}, "reason": "request"}
+MEMORIES = ("memories", "ada")
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, namespace=uuid4().hex) as client:
+        yield client
+
+
+@pytest.fixture
+def before_erasures(monkeypatch):
+    """Call each of some functions just before one commit of an erasure, in order."""
+
+    def install(*actions):
+        commit, pending, running = erasure._commit, list(actions), []
+
+        async def preempted(*arguments, **options):
+            if pending and not running:
+                running.append(pending.pop(0))
+                running[0]()
+                running.clear()
+            return await commit(*arguments, **options)
+
+        monkeypatch.setattr(erasure, "_commit", preempted)
+
+    return install
+
+
+def say(client, name, user):
+    chat = Chat(name, client, metadata={"user_id": user})
+    chat.append({"role": "user", "content": f"from-{user}"})
+
+
+def said_in(client, name):
+    return [message["content"] for message in Chat(name, client).messages()]
+
+
+def report_of(client, **arguments):
+    try:
+        return forget(client, **ADA, **arguments)
+    except ForgetIncompleteError as error:
+        return error.report
+
+
+def names(items):
+    return sorted(item.name for item in items)
+
+
+def test_a_thread_that_another_customer_joins_is_kept_and_the_others_are_erased(
+    client, before_erasures
+):
+    for name in ("a", "room", "z"):
+        say(client, name, "ada")
+    before_erasures(lambda: say(client, "room", "bob"))
+    report = report_of(client)
+    assert (names(report.erased), names(report.shared)) == (["chat/a", "chat/z"], ["chat/room"])
+    assert said_in(client, "room") == ["from-ada", "from-bob"]
+
+
+@pytest.mark.parametrize("fork", ["new", "examined", "of a fork", "with a reused name"])
+def test_a_fork_that_another_customer_continues_keeps_all_its_messages(
+    client, before_erasures, fork
+):
+    say(client, "room", "ada")
+    if fork == "with a reused name":
+        client.put("chat/copy", "key", "unrelated")
+        client.remove_agent("chat/copy")
+    parent = "chat/room"
+    if fork == "of a fork":
+        client.fork(parent, "chat/middle")
+        parent = "chat/middle"
+    is_made_before = fork in ("examined", "with a reused name")
+    if is_made_before:
+        client.fork(parent, "chat/copy")
+
+    def continue_fork():
+        if not is_made_before:
+            client.fork(parent, "chat/copy")
+        say(client, "copy", "bob")
+
+    before_erasures(continue_fork)
+    assert "chat/room" in names(report_of(client).shared)
+    assert said_in(client, "copy") == ["from-ada", "from-bob"]
+
+
+def test_the_customers_own_new_fork_is_erased_too(client, before_erasures):
+    say(client, "room", "ada")
+    before_erasures(lambda: (client.fork("chat/room", "chat/copy"), say(client, "copy", "ada")))
+    assert names(forget(client, **ADA).erased) == ["chat/copy", "chat/room"]
+    assert "from-ada" not in history_of(client)
+
+
+def turn_of(client, user):
+    def turn():
+        with suppress(StaleOwnerError):
+            say(client, "room", user)
+
+    return turn
+
+
+@pytest.mark.parametrize("turns", [1, 4])
+def test_a_thread_that_only_its_customer_keeps_writing_is_erased(client, before_erasures, turns):
+    say(client, "room", "ada")
+    before_erasures(*[turn_of(client, "ada")] * turns)
+    assert names(forget(client, **ADA).erased) == ["chat/room"]
+    assert "from-ada" not in history_of(client)
+    say(client, "room", "bob")  # No claim is left.
+
+
+def test_a_busy_thread_that_turns_out_to_be_shared_is_released(client, before_erasures):
+    say(client, "room", "ada")
+    before_erasures(*[turn_of(client, "ada")] * 2, turn_of(client, "bob"))
+    assert names(report_of(client).shared) == ["chat/room"]
+    say(client, "room", "bob")
+    assert said_in(client, "room").count("from-bob") == 2
+
+
+def test_a_busy_thread_that_cannot_be_claimed_is_reported(client, before_erasures):
+    say(client, "room", "ada")
+    with client.claim("chat/room", ttl=600) as claim:
+        before_erasures(*[lambda: say(claim.client, "room", "ada")] * 10)
+        (failed,) = report_of(client).failed
+    assert "stop its writer" in failed.why
+
+
+@pytest.mark.parametrize("name", [MEMORIES, (*MEMORIES, "note")])
+def test_a_memory_that_another_customer_writes_is_only_proposed(client, before_erasures, name):
+    write_in_run(client, "a", MEMORIES, "from-ada", user_id="ada")
+    before_erasures(lambda: write_in_run(client, "b", MEMORIES, "from-bob", user_id="bob"))
+    report = report_of(client, memories=[name])
+    assert ("user_id=bob",) in [item.other_writers for item in report.proposed]
+    assert StatehouseStore(client).get(MEMORIES, "note").value == {"text": "from-bob"}
+
+
+def test_a_namespace_that_keeps_changing_loses_only_what_was_examined(client, before_erasures):
+    store = StatehouseStore(client)
+    store.put(MEMORIES, "note", {"text": "from-ada"})
+    before_erasures(
+        *[lambda: store.put(MEMORIES, "note", {"text": "from-ada"})] * 3,
+        lambda: write_in_run(client, "b", MEMORIES, "from-bob", key="new", user_id="bob"),
+    )
+    report = report_of(client, memories=[MEMORIES])
+    assert "memories/ada" in names(report.proposed)
+    assert "from-ada" not in history_of(client)
+    assert store.get(MEMORIES, "new").value == {"text": "from-bob"}
+
+
+def test_erasures_of_other_memories_do_not_hold_up_a_namespace(client, before_erasures):
+    store = StatehouseStore(client)
+    for user in ("ada", "bob"):
+        store.put(("memories", user), "note", {"text": f"from-{user}"})
+    before_erasures(*[lambda: client.erase("store/memories", prefix="bob/", timeout=0)] * 4)
+    for _ in range(2):
+        assert names(forget(client, **ADA, memories=[MEMORIES]).erased) == ["memories/ada"]
+    assert "from-ada" not in history_of(client)
