@@ -17,7 +17,7 @@ jobs:
       matrix:
         include:
           - name: oldest
-            packages: --no-deps langgraph==1.2.0 langgraph-checkpoint==4.1.0
+            packages: --no-deps langgraph==1.2.0 langgraph-checkpoint==4.1.1
             # The other files use features of later releases.
             tests: langgraph_runtime
           - name: newest

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 OLDEST = {
     "langgraph": "1.2.0",
-    "langgraph-checkpoint": "4.1.0",
+    "langgraph-checkpoint": "4.1.1",
     "grpcio": "1.76.0",
     "protobuf": "5.29.1",  # 5.29.0 was withdrawn.
 }
