@@ -30,7 +30,8 @@ class ClientDependency(MetadataHookInterface):
             return  # Building from an sdist: hatchling reuses the metadata recorded there.
         sdk = Path(self.root, "sdk")
         client = tomllib.loads((sdk / "pyproject.toml").read_text("utf-8"))["project"]
-        is_release = os.environ.get("STATEHOUSE_RELEASE")
+        # A Dockerfile may use the same name for the version or commit that it installs.
+        is_release = os.environ.get("STATEHOUSE_RELEASE") == "1"
         source = f"=={metadata['version']}" if is_release else f" @ {_client_url(sdk)}"
         metadata["dependencies"] = [
             f"{client['name']}[certs,console,serve]{source}",
