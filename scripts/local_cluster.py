@@ -8,6 +8,7 @@
 Node K listens for clients on base port + K - 1, and for peers on that port + 1000. --base-port 0
 picks free ports. The data directory records the nodes and ports, so later commands need only
 --data. `kill` sends SIGKILL; `join 4` starts a node that waits for `statehousectl cluster add`.
+`wipe` deletes the nodes' data and logs, and leaves other files in the directory alone.
 `start` and `status` exit with status 0 only if all members are serving and writes are accepted.
 """
 
@@ -23,6 +24,7 @@ signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
+from scripts.arguments import nonempty_path  # noqa: E402
 from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
@@ -87,7 +89,9 @@ def _parser() -> argparse.ArgumentParser:
     shared = argparse.ArgumentParser(add_help=False)
     shared.add_argument("--nodes", type=int, choices=range(1, 10), metavar="1-9")
     shared.add_argument("--base-port", type=int, help="first client port; 0 picks free ports")
-    shared.add_argument("--data", type=Path, default=DEFAULT_DATA, help="the cluster's directory")
+    shared.add_argument(
+        "--data", type=nonempty_path, default=DEFAULT_DATA, help="the cluster's directory"
+    )
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
+from scripts.arguments import nonempty_path
 from scripts.bench import chart, machine, pages, tables
 from scripts.bench.errors import SaturatedError, SkippedError
 from scripts.bench.results import Report
@@ -87,15 +88,22 @@ def _parser() -> argparse.ArgumentParser:
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
     option(
-        "--etcd-newer", type=os.path.abspath, metavar="PATH", help="binary of a second etcd version"
+        "--etcd-newer",
+        type=lambda text: os.path.abspath(nonempty_path(text)),
+        metavar="PATH",
+        help="binary of a second etcd version",
     )
     option(
         "--directory",
-        type=Path,
+        type=nonempty_path,
         default=Path("/var/tmp"),
         help="data directory (default: /var/tmp)",
     )
-    option("--stores", type=Path, help="memories, scan: keep the built stores here, and reuse them")
+    option(
+        "--stores",
+        type=nonempty_path,
+        help="memories, scan: keep the built stores here, and reuse them",
+    )
     option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")

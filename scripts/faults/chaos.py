@@ -22,6 +22,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
+from scripts.arguments import nonempty_path  # noqa: E402
 from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
@@ -67,11 +68,13 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--mixed-with",
-        type=Path,
+        type=nonempty_path,
         metavar="CHECKOUT",
         help="the nodes with even numbers run the code of this checkout, such as an older release",
     )
-    parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
+    parser.add_argument(
+        "--directory", type=nonempty_path, help="keep all artifacts here, even on success"
+    )
     return parser
 
 

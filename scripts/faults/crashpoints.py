@@ -19,6 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
+from scripts.arguments import nonempty_path  # noqa: E402
 from scripts.environment import use_project_environment  # noqa: E402
 
 use_project_environment()
@@ -40,7 +41,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--seed", type=int, help="default: random")
     parser.add_argument("--points-min", type=int, default=1, help="fail if fewer points are hit")
-    parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
+    parser.add_argument(
+        "--directory", type=nonempty_path, help="keep all artifacts here, even on success"
+    )
     return parser
 
 

@@ -240,6 +240,34 @@ def test_wipe_rejects_a_directory_without_a_cluster(tmp_path):
     assert (tmp_path / "precious").exists()
 
 
+def test_wipe_deletes_only_the_files_of_the_cluster(tmp_path):
+    others = ["notes.txt", "data/mine", "n1/notes.txt", "n8n/data/mine", "n2024/data/mine"]
+    for name in others:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("precious")
+    before = set(tmp_path.rglob("*"))
+    with LocalCluster(tmp_path, nodes=1) as cluster:
+        cluster.join(2)
+        assert [node.name for node in cluster.nodes] == ["n1", "n2"]
+        LocalCluster(tmp_path).wipe()
+    assert set(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("text", ['{"nodes": ["a", "b"]}', "{}", "[]", "not JSON"])
+def test_another_programs_cluster_json_is_not_taken_for_ours(tmp_path, text):
+    (tmp_path / "cluster.json").write_text(text)
+    with pytest.raises(ClusterError, match="does not describe a local cluster"):
+        LocalCluster(tmp_path).wipe()
+    assert (tmp_path / "cluster.json").read_text() == text
+
+
+def test_an_empty_path_is_not_the_current_directory():
+    with pytest.raises(ClusterError, match="data is empty"):
+        LocalCluster("")
+    result = _run("status", "--data", "")
+    assert (result.returncode, "the path is empty" in result.stderr) == (2, True)
+
+
 @pytest.mark.slow
 def test_node_that_exits_on_startup_is_reported(tmp_path, monkeypatch):
     directory = tmp_path / "c"

@@ -13,7 +13,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
@@ -22,6 +21,7 @@ from statehouse.integrations.langgraph import ModelJudge, correct_threads
 from statehouse.provenance import RepairPlan, Trace
 from statehouse.provenance.model import NOES_TO_STOP
 
+from scripts.arguments import nonempty_path
 from scripts.bench.counts import ALL, NONE, Count, Goal, count_rows
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.learning_bot import Embed, load_embeddings
@@ -67,7 +67,13 @@ class World:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
-    option("--facts", type=Path, default=DEFAULT_FACTS, metavar="FILE", help="other wrong facts")
+    option(
+        "--facts",
+        type=nonempty_path,
+        default=DEFAULT_FACTS,
+        metavar="FILE",
+        help="other wrong facts",
+    )
     option("--complaints", type=int, default=1, help="wrong answers to trace per fact (default: 1)")
     option(
         "--model",

@@ -21,6 +21,7 @@ import numpy as np
 import psutil
 from statehouse.testing import Server
 
+from scripts.arguments import nonempty_path
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run
 from scripts.bench.timing import elapsed_ms, percentile
@@ -167,10 +168,10 @@ def cost_rows(run: Run, url: str, conversations: list[Conversation]) -> Iterator
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
-    option("--locomo", type=Path, required=True, help="path of the LoCoMo data set")
+    option("--locomo", type=nonempty_path, required=True, help="path of the LoCoMo data set")
     option(
         "--embeddings",
-        type=Path,
+        type=nonempty_path,
         help="embedding cache; without it, only keyword search is measured",
     )
     option(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import tempfile
@@ -35,6 +36,7 @@ STOP_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.1
 # When ports are chosen automatically, they are also reserved for this many nodes that join later.
 JOINERS_MAX: Final = 3
+_NODE_DIRECTORY: Final = re.compile(r"n[1-9][0-9]*")
 
 
 class LocalCluster:
@@ -51,7 +53,8 @@ class LocalCluster:
             ports are chosen.
 
     Raises:
-        ClusterError: `data` holds a cluster with another size or base port, or no ports are free.
+        ClusterError: `data` is an empty string, holds a cluster with another size or base port, or
+            has another program's `cluster.json`; or no ports are free.
 
     Example:
         ```python
@@ -68,12 +71,12 @@ class LocalCluster:
         nodes: int | None = None,
         base_port: int | None = None,
     ) -> None:
+        if data == "":
+            raise ClusterError("data is empty: pass a directory, or None for a temporary one")
         self._temporary = data is None
         self.directory = Path(data or tempfile.mkdtemp(prefix="statehouse-")).resolve()
         self._layout_path = self.directory / LAYOUT
-        layout: dict[str, int] = (
-            json.loads(self._layout_path.read_text()) if self._layout_path.exists() else {}
-        )
+        layout = _read_layout(self._layout_path)
         for name, requested in (("nodes", nodes), ("base_port", base_port)):
             if layout and requested and requested != layout[name]:
                 raise ClusterError(
@@ -88,8 +91,14 @@ class LocalCluster:
     @property
     def nodes(self) -> list[Node]:
         """The initial members, and the nodes that were started to join them."""
-        joiners = {int(path.name[1:]) for path in self.directory.glob("n[1-9]*") if path.is_dir()}
-        return [self.node(number) for number in sorted(joiners | set(range(1, self.size + 1)))]
+        numbers = set(range(1, self.size + 1))
+        for path in self.directory.glob("n*"):
+            if _NODE_DIRECTORY.fullmatch(path.name):
+                node = self.node(int(path.name[1:]))
+                # Without the record of a process, a directory such as n2024 is somebody else's.
+                if node.record.is_file():
+                    numbers.add(node.number)
+        return [self.node(number) for number in sorted(numbers)]
 
     @property
     def endpoints(self) -> str:
@@ -284,7 +293,9 @@ class LocalCluster:
         self.wait(is_ready, timeout=timeout, writes=has_quorum)
 
     def wipe(self) -> None:
-        """Kill all nodes and delete the cluster's directory.
+        """Kill all nodes and delete the cluster's files: its layout, and each node's data and log.
+
+        Other files stay. The directory is removed if that leaves it empty, or if it is temporary.
 
         Raises:
             ClusterError: The directory holds no cluster, or a node survived. Nothing is deleted.
@@ -296,7 +307,15 @@ class LocalCluster:
         running = [node for node in self.nodes if node.signal(signal.SIGKILL)]
         if not all(node.wait_for_exit(STOP_TIMEOUT_S) for node in running):
             raise ClusterError(f"a node survived SIGKILL: {self.directory} was not removed")
-        shutil.rmtree(self.directory)
+        if self._temporary:
+            shutil.rmtree(self.directory)
+            return
+        for node in self.nodes:
+            _delete_files_of(node)
+        (self.directory / START_LOCK_FILE).unlink(missing_ok=True)
+        # The layout goes last, so that an interrupted wipe can be repeated.
+        self._layout_path.unlink()
+        _remove_if_empty(self.directory)
 
     def reports(self) -> list[NodeReport]:
         """Query all nodes.
@@ -386,6 +405,37 @@ class LocalCluster:
             self.wipe()
         else:
             self.stop()
+
+
+def _read_layout(path: Path) -> dict[str, int]:
+    """Return the recorded size and base port, or nothing if there is no cluster yet."""
+    if not path.exists():
+        return {}
+    try:
+        layout = json.loads(path.read_bytes())
+    except ValueError:
+        layout = None
+    match layout:
+        case {"nodes": int(nodes), "base_port": int(base_port)}:
+            return {"nodes": nodes, "base_port": base_port}
+    raise ClusterError(
+        f"{path} does not describe a local cluster: nothing was changed; choose another directory"
+    )
+
+
+def _delete_files_of(node: Node) -> None:
+    if node.data.is_symlink():
+        node.data.unlink()
+    elif node.data.is_dir():
+        shutil.rmtree(node.data)
+    node.log.unlink(missing_ok=True)
+    node.record.unlink(missing_ok=True)
+    _remove_if_empty(node.directory)
+
+
+def _remove_if_empty(directory: Path) -> None:
+    if directory.is_dir() and not directory.is_symlink() and not any(directory.iterdir()):
+        directory.rmdir()
 
 
 def _responds(reports: list[NodeReport], number: int) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 
 from statehouse_server.node.disk import reserve_bytes_of
 
+from scripts.arguments import nonempty_path
 from scripts.bench import machine
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.results import Report, Row
@@ -31,7 +32,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument_group("capacity").add_argument
     option("--gigabytes", type=float, help="size of the store (default: 20; with --quick, 0.2)")
     option(
-        "--store", type=Path, metavar="DIRECTORY", help="directory to keep or reuse the store in"
+        "--store",
+        type=nonempty_path,
+        metavar="DIRECTORY",
+        help="directory to keep or reuse the store in",
     )
     option(
         "--phases",
