@@ -15,6 +15,7 @@ from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import locate
 from statehouse._shared.ca import CAError, CertificateAuthority
+from statehouse._shared.command_line import TEXT_OR_EMPTY, Command
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.extras import MissingDependencyError
 from statehouse._shared.progress import progress
@@ -67,16 +68,21 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
         envvar="STATEHOUSE_CONFIG",
         help="TOML configuration file, with the keys of --print-config. [STATEHOUSE_CONFIG]",
     )(command)
+    defaults = config.NodeConfig()
     for setting in reversed(dataclasses.fields(config.NodeConfig)):
-        is_switch = isinstance(setting.default, bool)
+        attributes: dict[str, Any] = {}
+        if isinstance(setting.default, bool):
+            attributes = {"is_flag": True, "flag_value": True}
+        elif getattr(defaults, setting.name) in ("", {}):
+            # An empty value turns off what the environment or the file has set.
+            attributes = {"type": TEXT_OR_EMPTY}
         command = click.option(
             setting.metadata["flag"],
             setting.name,
             default=None,
-            is_flag=is_switch,
             metavar=setting.metadata["metavar"],
-            flag_value=True if is_switch else None,
             help=f"{setting.metadata['text']} [{setting.metadata['variable']}]",
+            **attributes,
         )(command)
     return command
 
@@ -181,7 +187,7 @@ def _read_erasures(erasures: str | None) -> list[ErasureExport]:
     return [] if erasures is None else erasure_log.read(locate(erasures), _warn)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option(
     "--from",
     "source",
@@ -335,7 +341,7 @@ def _parse_point(text: str) -> int | datetime:
     return timestamp
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("backup", metavar="FILE")
 @click.option(
     "--at",

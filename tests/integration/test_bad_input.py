@@ -469,7 +469,7 @@ def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
         (["put", "AGENT", "k", '{"a": 1, "a": 2}'], 2),
         (["put", "AGENT", "k", "NaN"], 2),
         (["put", "AGENT", "k\n", "1"], 1),
-        (["put", "AGENT", "", "1"], 1),
+        (["put", "AGENT", "", "1"], 2),
         (["put", "AGENT", "k" * 1025, "1"], 1),
         (["put", "AGENT", "k", "1", "--if-version", "-1"], 2),
         (["put", "AGENT", "k", "--bytes-file", "/nowhere"], 2),

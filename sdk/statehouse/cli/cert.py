@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from statehouse._shared.command_line import Group
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.cli import output
 from statehouse.cli.auth import unrevoked_token_hint
@@ -46,7 +47,7 @@ days_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=Group)
 def cert() -> None:
     """Manage the CA and certificates for mutual TLS.
 

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
+from statehouse._shared.command_line import Command
 from statehouse._shared.extras import require_server, requires_extra
 from statehouse.cli import output
 from statehouse.cli.serve import open_in_browser, run_server
@@ -41,7 +42,7 @@ given. Ctrl-C stops the demo and deletes its data. Until then, other commands wo
 If no browser opens, go to:"""
 
 
-@click.command()
+@click.command(cls=Command)
 @output_option
 @click.pass_context
 def demo(context: click.Context) -> None:

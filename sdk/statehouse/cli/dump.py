@@ -20,6 +20,7 @@ from typing import IO, TYPE_CHECKING
 import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
+from statehouse._shared.command_line import Command
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
 from statehouse._verify import body_of
@@ -49,7 +50,7 @@ BATCH_BYTES_MAX = 1024 * 1024
 _AGENTS_NAMED_MAX = 3
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("agent")
 @namespace_option
 @click.option(

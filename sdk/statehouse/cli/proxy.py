@@ -6,11 +6,12 @@ from pathlib import Path
 import click
 from statehouse_platform import unix_socket
 
+from statehouse._shared.command_line import Command
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, connection_options
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option(
     "--socket",
     "path",

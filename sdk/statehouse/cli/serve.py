@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._shared.extras import requires_extra
 from statehouse.cli import output
 from statehouse.cli.model import load_judge, model_option
@@ -44,6 +45,7 @@ def _server_options(function: Function) -> Function:
         model_option,
         click.option(
             "--trace-url",
+            type=TEXT_OR_EMPTY,
             default="",
             help="URL template of your trace viewer, with {trace_id}, {agent_id} or {run_id}.",
         ),
@@ -63,7 +65,12 @@ def _server_options(function: Function) -> Function:
         click.option(
             "--tls-cert", type=existing_file, help="Serve HTTPS with this certificate (PEM)."
         ),
-        click.option("--public-url", default="", help="External URL, if behind a reverse proxy."),
+        click.option(
+            "--public-url",
+            type=TEXT_OR_EMPTY,
+            default="",
+            help="External URL, if behind a reverse proxy.",
+        ),
         click.option(
             "--listen",
             metavar="HOST:PORT",
@@ -108,7 +115,7 @@ def run_server(
             port=listen[1],
             actor=actor or _login_name(),
             url=settings.url,
-            credentials=settings.credentials,
+            credentials=settings.credentials_file,
             namespace=settings.namespace,
             timeout_s=settings.timeout_s,
             **options,

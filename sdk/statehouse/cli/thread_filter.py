@@ -34,9 +34,6 @@ def thread_filter_options(function: Callable[..., None]) -> Callable[..., None]:
     @wraps(function)
     def with_filter(*arguments: Any, **options: Any) -> None:
         given = {field.name: options.pop(field.name) for field in fields(ThreadFilter)}
-        # An unset shell variable must not widen the filter.
-        if empty := [name for name, value in given.items() if value == ""]:
-            raise click.UsageError(f"--{empty[0]} is empty")
         try:
             thread_filter = ThreadFilter(**{name: value for name, value in given.items() if value})
         except InvalidRequestError as error:

@@ -5,13 +5,16 @@ from itertools import islice
 
 import click
 
+from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, reason_option, verbose_option
 
 
 @command()
-@click.argument("agent", default="")
-@click.option("--prefix", default="", help="Only operations on keys with this prefix.")
+@click.argument("agent", type=TEXT_OR_EMPTY, default="")
+@click.option(
+    "--prefix", type=TEXT_OR_EMPTY, default="", help="Only operations on keys with this prefix."
+)
 @click.option(
     "--after",
     type=click.IntRange(min=0),

@@ -264,12 +264,15 @@ def test_add_fails_without_confirmation(add):
     assert "did not confirm" in result.err
 
 
-def test_add_retries_when_an_election_interrupts_it(add, client):
+def test_add_retries_when_an_election_interrupts_it(add, client, monkeypatch):
     assert add(INTERRUPTED, STEPS).lines == ["n4 is now a voting member"]
     rejected = [MembershipError("already a member")]
     result = add(INTERRUPTED, rejected)
     assert (result.code, "already a member" in result.err) == (1, True)
-    (voter,) = client.cluster.status().members
+    # The test's single node has no peer address.
+    status = client.cluster.status()
+    voter = replace(status.members[0], peer_address="peer:1")
+    monkeypatch.setattr(type(client.cluster), "status", lambda _: replace(status, members=(voter,)))
     result = add(INTERRUPTED, rejected, address=voter.peer_address)
     assert result.lines == [f"{voter.name} is now a voting member"]
     assert add(*[INTERRUPTED] * 9).code == 1

@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from statehouse import StatehouseError, integrations
+from statehouse._shared.command_line import Command
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.database import open_postgres, open_sqlite, open_writable
@@ -34,7 +35,7 @@ _url_option = click.option(
 )
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("source")
 @_url_option
 @click.option(
@@ -96,7 +97,7 @@ def main(
     _exit(migration)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("target")
 @_url_option
 @click.option(

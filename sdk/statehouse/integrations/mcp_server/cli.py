@@ -11,6 +11,7 @@ from typing import Any, TextIO
 import click
 
 from statehouse import AsyncStatehouse, StatehouseError
+from statehouse._shared.command_line import Command
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.integrations.mcp_server.memory import Memory
 
@@ -68,7 +69,7 @@ def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) ->
     return mcp_server
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option(
     "--agent",
     "agent_id",

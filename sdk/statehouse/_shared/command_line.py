@@ -1,0 +1,92 @@
+"""Base classes for the commands of all programs, which refuse what an unset shell variable leaves.
+
+Without quotes, the variable vanishes: `--reason $TICKET --dry-run` becomes `--reason --dry-run`,
+and click would take the second option for the reason. With quotes, it is an empty value:
+`--agents "$PREFIX"` would then mean all agents, and `--url "$STAGING"` the default cluster.
+
+So every empty value is refused, unless the parameter's type is a `MayBeEmpty`.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import click
+
+
+class MayBeEmpty:
+    """Marks a click type whose empty value has a meaning, or is harmless.
+
+    Never use it for a parameter that selects what is changed or destroyed, or where.
+    """
+
+
+class _TextOrEmpty(MayBeEmpty, click.types.StringParamType):
+    pass
+
+
+TEXT_OR_EMPTY: Final = _TextOrEmpty()
+
+
+class Command(click.Command):
+    """A command that refuses an option in place of a value, and empty values."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Check the command line before any of its values is converted or used."""
+        if not ctx.resilient_parsing:  # Shell completion parses unfinished lines.
+            self._refuse_options_as_values(ctx, args)
+            self._refuse_empty_values(ctx, args)
+        return super().parse_args(ctx, args)
+
+    def _refuse_options_as_values(self, ctx: click.Context, args: Sequence[str]) -> None:
+        options = {
+            name: parameter
+            for parameter in self.get_params(ctx)
+            if isinstance(parameter, click.Option)
+            for name in (*parameter.opts, *parameter.secondary_opts)
+        }
+        words = iter(args)
+        for word in words:
+            is_subcommand = not ctx.allow_interspersed_args and not word.startswith("-")
+            if word == "--" or is_subcommand:
+                return
+            if word not in options or options[word].is_flag or options[word].count:
+                continue
+            value = next(words, "")
+            if _option_name(value) in options:
+                joined = f"{word}={value}" if word.startswith("--") else f"{word}{value}"
+                raise click.UsageError(
+                    f"{word} needs a value, but is followed by the option {_option_name(value)};"
+                    f" nothing was done. Is a shell variable unset? If you mean that value, write"
+                    f" {joined!r}.",
+                    ctx,
+                )
+
+    def _refuse_empty_values(self, ctx: click.Context, args: Sequence[str]) -> None:
+        # These are the words as given: without defaults, and before "" has become the path ".".
+        given, _, _ = self.make_parser(ctx).parse_args(list(args))
+        for parameter in self.get_params(ctx):
+            value = given.get(parameter.name or "")
+            values = value if isinstance(value, list | tuple) else [value]
+            if "" in values and not isinstance(parameter.type, MayBeEmpty):
+                name = _shown_name(parameter)
+                advice = "Give a value." if parameter.required else "Give a value, or leave it out."
+                raise click.UsageError(
+                    f"{name} is empty; nothing was done. Is a shell variable unset? {advice}", ctx
+                )
+
+
+class Group(Command, click.Group):
+    """A group with the same checks, for its own options and for the commands that it defines."""
+
+    command_class = Command
+
+
+def _shown_name(parameter: click.Parameter) -> str:
+    if isinstance(parameter, click.Option):
+        return "/".join(parameter.opts)
+    return parameter.human_readable_name.strip("[].")  # Such as "[NAME=VALUE]...".
+
+
+def _option_name(word: str) -> str:
+    """Return the option that a word could be: `--at` for `--at=7`, and `-o` for `-ojson`."""
+    return word.partition("=")[0] if word.startswith("--") else word[:2]
