@@ -5,6 +5,7 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.types import Command, Send, interrupt
 from statehouse.integrations._base import batching
 from statehouse.integrations.langgraph import StatehouseStore, correct_threads
+from statehouse.integrations.langgraph._format.store_layout import memory_address
 from statehouse.models import Grant
 from statehouse.provenance import (
     Remaining,
@@ -16,8 +17,10 @@ from statehouse.provenance import (
     store_verdicts,
     trace,
 )
+from statehouse.provenance._repair.repair import _RepairRun
 
-from statehouse import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse import ConflictError, InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse import _memories as memories
 from tests.helpers.secure_cluster import SecureCluster
 
 WRONG, RIGHT = "1000 dollars", "100 dollars"
@@ -99,6 +102,40 @@ def test_neither_a_repair_nor_a_revert_brings_back_an_erased_value(poisoned):
     reverted = revert_repair(app.client, result.id, reason="test")
     assert (result.conflicts, reverted.conflicts) == (("notes/ada",), ("notes/eve",))
     assert (app.get("notes/ada"), app.get("notes/eve")) == (None, None)
+
+
+@pytest.mark.parametrize("erased", ["notes/eve", "notes/ada"])
+def test_restoring_a_deleted_memory_notices_only_its_own_erasure(app, erased):
+    app.put("notes/ada", "Owns a toaster")
+    app.put("notes/eve", "Lives in Oslo")
+    app.store.delete(("notes",), "eve")
+    restore = memories.plan_restore(app.client, memory_address("notes/eve"))
+    app.erase(erased)
+    if erased == "notes/eve":
+        with pytest.raises(ConflictError, match="notes/eve was erased meanwhile"):
+            memories.commit(app.client, restore)
+        assert app.get("notes/eve") is None
+    else:
+        memories.commit(app.client, restore)
+        assert app.get("notes/eve") == "Lives in Oslo"
+
+
+def test_a_revert_leaves_out_a_deleted_memory_that_is_erased_meanwhile(poisoned, monkeypatch):
+    app = poisoned
+    before = app.get("notes/ada")
+    plan = plan_of(app, actions={"notes/ada": "delete", "notes/eve": "delete"})
+    result = apply_repair(app.client, plan, reason="test")
+    commit_batch = _RepairRun._commit_batch
+
+    async def erase_and_commit(run, client, batch):
+        agent_id, key = memory_address("notes/eve")
+        await client.erase(agent_id, key=key, timeout=0)
+        return await commit_batch(run, client, batch)
+
+    monkeypatch.setattr(_RepairRun, "_commit_batch", erase_and_commit)
+    reverted = revert_repair(app.client, result.id, reason="test")
+    assert (reverted.changed, reverted.conflicts) == (("faq/limit", "notes/ada"), ("notes/eve",))
+    assert (app.get("notes/ada"), app.get("notes/eve")) == (before, None)
 
 
 def test_a_repair_of_several_commits_resumes(poisoned, monkeypatch):

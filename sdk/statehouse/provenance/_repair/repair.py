@@ -17,6 +17,7 @@ from uuid import uuid4
 
 from statehouse import _memories as memories
 from statehouse._values import codec
+from statehouse._values.names import ERASURES_KEY
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -818,6 +819,7 @@ class _RepairRun:
 
         On a busy bot, some memory changes all the time, so all or nothing might never succeed.
         """
+        rechecks = 0
         while batch:
             tx = client.begin_transaction(
                 actor=self.actor, reason=self.reason, run_id=self.id, extra={CORRECTION: "true"}
@@ -828,7 +830,15 @@ class _RepairRun:
                 commit_ts = await tx.commit()
             except ConflictError as error:
                 unchanged = _without_conflicts(batch, error)
-                if len(unchanged) == len(batch):
+                erased_agents = {
+                    conflict.agent_id
+                    for conflict in error.conflicts
+                    if conflict.key == ERASURES_KEY
+                }
+                if erased_agents and rechecks < memories.RECHECKS_MAX:
+                    unchanged = await _without_erased(client, unchanged, erased_agents)
+                    rechecks += 1
+                elif len(unchanged) == len(batch):
                     raise  # The conflict is about something else, and would only happen again.
                 batch = unchanged
                 continue
@@ -848,6 +858,19 @@ def _without_conflicts(batch: list[_PlannedWrite], error: ConflictError) -> list
         if (write.address.agent_id, write.address.key) not in conflicting:
             unchanged.append(write)
     return unchanged
+
+
+async def _without_erased(
+    client: AsyncStatehouse, batch: list[_PlannedWrite], erased_agents: set[str]
+) -> list[_PlannedWrite]:
+    """Leave out the restores whose values were erased in these agents, and renew the others."""
+    kept = []
+    for write in batch:
+        if not (write.repair.undeletes and write.repair.agent_id in erased_agents):
+            kept.append(write)
+        elif (repair := await memories.recheck(client, write.repair)) is not None:
+            kept.append(write._replace(repair=repair))
+    return kept
 
 
 def _size_bytes(write: _PlannedWrite) -> int:

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan
 from statehouse._values.embedding import UNKNOWN_MODEL
-from statehouse._values.names import RESERVED
+from statehouse._values.names import ERASURES_KEY
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.database import utc
@@ -44,8 +44,6 @@ from statehouse.models import Attached, Embedding
 _IMPORTED: Final = "imported"
 """The detail that marks a copy. A repair or an edit in Statehouse drops it."""
 _STAMP: Final = "origin"
-_LAST_ERASURE: Final = f"{RESERVED}erasures"
-"""In a precondition, this key stands for the last erasure of its agent."""
 _FIRST_PAGE_SIZE: Final = 8
 """With namespaces like `(user_id, "memories")`, there are many agents with a few items each."""
 
@@ -241,7 +239,7 @@ class ItemImporter(Importer):
         tx.require(old.agent_id, old.row.key, version=old.row.version, unchanged_since=read_at)
         if old.row.version and not old.row.exists:
             # Erasing a deleted key leaves its version the same.
-            tx.require(old.agent_id, _LAST_ERASURE, unchanged_since=read_at)
+            tx.require(old.agent_id, ERASURES_KEY, unchanged_since=read_at)
         return tx
 
 
