@@ -3,7 +3,8 @@
 dump_file.py defines the JSON format. `--history` uses the format in history_file.py instead.
 
 `load` writes in transactions of bounded size. Every write is conditional on the key being as the
-load found or left it, so concurrent writes are never overwritten.
+load found or left it, so concurrent writes are never overwritten. Every transaction also requires
+that the agent was not removed or erased meanwhile, which would leave only some of the keys.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from statehouse_platform.files import allow_rename, sync, sync_directory
 from statehouse._shared.command_line import Command
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
+from statehouse._values.names import ERASURES_KEY
 from statehouse._verify import body_of
 from statehouse.cli import dump_file, history_file, output
 from statehouse.cli.dump_file import Commit, Dump, Entry
@@ -35,6 +37,7 @@ from statehouse.cli.settings import (
     namespace_option,
     reason_option,
 )
+from statehouse.errors import ConflictError
 from statehouse.models.diff import same
 from statehouse.models.events import ReplayEvent
 from statehouse.models.ownership import GenericOperation
@@ -256,6 +259,7 @@ def _write(
     try:
         for batch in batches:
             tx = client.begin_transaction(**settings.metadata | batch.metadata)
+            tx.require(agent, ERASURES_KEY, unchanged_since=before.commit_ts)
             for entry in batch.entries:
                 _buffer(tx, agent, entry, known_at.get(entry.key))
             for ownership in () if commits else contents.ownerships:
@@ -264,12 +268,17 @@ def _write(
                 tx.set_attributes(agent, contents.attributes, sort_key=contents.sort_key)
             commits.append(tx.commit())
             known_at |= {entry.key: commits[-1] for entry in batch.entries}
-    except BaseException:  # including KeyboardInterrupt
+    except BaseException as error:  # including KeyboardInterrupt
         counts = [len(batch.entries) for batch in batches]
-        written = sum(counts[: len(commits)])
-        output.note(
-            f"stopped after {written} of {counted(sum(counts), 'key')}; use --merge to resume"
-        )
+        progress = f"stopped after {sum(counts[: len(commits)])} of {counted(sum(counts), 'key')}"
+        conflicts = error.conflicts if isinstance(error, ConflictError) else ()
+        if any(conflict.key == ERASURES_KEY for conflict in conflicts):
+            raise click.ClickException(
+                f"{progress}, because agent {agent!r} was removed or some of its values were"
+                " erased. Find out why before you load it again with --merge, which would write"
+                " the file's values back"
+            ) from None
+        output.note(f"{progress}; use --merge to resume")
         raise
     return commits
 

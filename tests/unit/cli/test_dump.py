@@ -112,6 +112,27 @@ def test_load_batches_by_size(ctl, client, ts):
     assert len(commits_after(client, ts(0))) == 3
 
 
+@pytest.mark.parametrize("how", ["removed", "erased", "erased and removed"])
+def test_load_fails_if_its_agent_is_removed_or_erased_halfway(ctl, client, monkeypatch, how):
+    commit = Transaction.commit
+
+    def commit_and_remove(tx):
+        monkeypatch.setattr(Transaction, "commit", commit)
+        commit_ts = commit(tx)
+        if how == "removed":
+            client.remove_agent("a")
+        else:
+            client.erase("a", everything=True, remove="removed" in how, timeout=0)
+        return commit_ts
+
+    monkeypatch.setattr("statehouse.cli.dump.BATCH_KEYS_MAX", 2)
+    monkeypatch.setattr(Transaction, "commit", commit_and_remove)
+    dump = {f"k{number}": {"value": number} for number in range(4)}
+    result = ctl("load", "a", "-", stdin=json.dumps(dump))
+    assert (result.code, client.list_keys("a")) == (1, [])
+    assert "after 2 of 4 keys, because agent 'a' was removed or" in result.err
+
+
 def test_interrupted_load_explains_how_to_resume(ctl, fail):
     fail(Transaction, "commit", KeyboardInterrupt())
     result = ctl("load", "a", "-", stdin='{"k": {"value": 1}}')
