@@ -59,6 +59,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_listing_session",
     "frameworks.test_model_requests",
     "frameworks.test_openai",
+    "frameworks.test_openai_compaction",
     "frameworks.test_openai_history",
     "frameworks.test_openai_importing",
     "frameworks.test_prices",

@@ -3,16 +3,14 @@
 import asyncio
 import math
 import random
-from types import SimpleNamespace
 
 import pytest
-from agents import Agent, RunConfig, Runner, SQLiteSession
-from agents.memory import OpenAIResponsesCompactionSession, Session, SessionSettings
+from agents import SQLiteSession
+from agents.memory import Session, SessionSettings
 from statehouse._calls import uploads
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse
-from tests.frameworks.quickstarts import OpenAIModel
 
 STEPS = 100
 
@@ -104,104 +102,3 @@ def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse
             assert await session.get_items() == [photo]
 
     asyncio.run(run())
-
-
-class Compactor:
-    """A fake OpenAI client that compacts to two messages, and calls `before_response` first."""
-
-    def __init__(self, before_response=None):
-        self.responses = self
-        self._before_response = before_response
-
-    async def compact(self, **_):
-        if self._before_response:
-            await self._before_response()
-        items = [{"role": "user", "content": text} for text in ("before", "now")]
-        return SimpleNamespace(output=items, usage=None)
-
-
-async def compact_session(session, client, *, manually):
-    """Have the SDK compact the session, manually or after a run, and return its items."""
-    compacting = OpenAIResponsesCompactionSession(
-        session.session_id, session, client=client, should_trigger_compaction=lambda _: True
-    )
-    if manually:
-        await compacting.run_compaction({"force": True, "compaction_mode": "input"})
-    else:
-        scout, run_config = (
-            Agent(name="Scout", model=OpenAIModel()),
-            RunConfig(tracing_disabled=True),
-        )
-        await Runner.run(scout, "How far?", session=compacting, run_config=run_config)
-    return [item["content"] for item in await session.get_items()]
-
-
-@pytest.mark.parametrize("manually", [True, False])
-def test_a_session_is_compacted_in_one_commit(statehouse, manually):
-    """A crash therefore leaves either the old items or the new ones."""
-
-    async def run():
-        async with AsyncStatehouse() as client:
-            session = StatehouseSession("s", client)
-            await session.add_items([{"role": "user", "content": str(n)} for n in range(4)])
-            assert await compact_session(session, Compactor(), manually=manually) == [
-                "before",
-                "now",
-            ]
-            for event in [event async for event in client.replay("openai-agents/s")]:
-                view = await client.as_of(event.commit_ts)
-                assert await view.list_keys("openai-agents/s", prefix="item/")
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("snapshot_class", ["missing", "changed"])
-async def test_a_compaction_does_without_the_private_snapshot_class(
-    statehouse, monkeypatch, snapshot_class
-):
-    if snapshot_class == "missing":
-        monkeypatch.delattr("agents.memory.session._CompactionSnapshot")
-    else:
-        monkeypatch.setattr("agents.memory.session._CompactionSnapshot", lambda new_field: None)
-    async with AsyncStatehouse() as client:
-        session = StatehouseSession("s", client)
-        assert await compact_session(session, Compactor(), manually=False) == ["before", "now"]
-
-
-def test_long_session_survives_a_failed_compaction(statehouse, monkeypatch):
-    async def run():
-        async with AsyncStatehouse() as client:
-            session = StatehouseSession("s", client)
-            items = [{"role": "user", "content": str(number)} for number in range(1100)]
-            await session.add_items(items)
-            add_items, errors = session.add_items, [OSError("gone")]
-
-            async def fail_once(new):
-                if errors:
-                    raise errors.pop()
-                await add_items(new)
-
-            monkeypatch.setattr(session, "add_items", fail_once)
-            with pytest.raises(OSError, match="gone"):
-                await compact_session(session, Compactor(), manually=True)
-            assert await session.get_items() == items
-
-    asyncio.run(run())
-
-
-def test_concurrent_append_survives_a_compaction(statehouse):
-    async def run():
-        async with AsyncStatehouse() as client:
-            session, message = StatehouseSession("s", client), {"role": "user", "content": "wait!"}
-            compactor = Compactor(lambda: session.add_items([message]))
-            assert "wait!" in await compact_session(session, compactor, manually=False)
-
-    asyncio.run(run())
-
-
-async def test_erase_on_delete_erases_what_a_compaction_replaced(statehouse):
-    async with AsyncStatehouse() as client:
-        session = StatehouseSession("s", client, erase_on_delete=True)
-        await session.add_items([{"role": "user", "content": f"secret {n}"} for n in range(3)])
-        assert await compact_session(session, Compactor(), manually=True) == ["before", "now"]
-    assert "secret" not in str([event.to_dict() for event in statehouse.replay()])

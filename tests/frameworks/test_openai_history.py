@@ -18,6 +18,7 @@ async def test_an_openai_session_keeps_what_was_compacted(url, statehouse):
             texts += [f"q{number}", f"a{number}"]
             if number % 4 == 3:
                 summary = {"type": "compaction", "encrypted_content": "x"}
+                await session.get_items()  # The SDK reads it just before.
                 assert await session._atomic_replace_items([question, summary])
         assert len(await session.get_items()) == 5
         for limit in (1, 3, 50):

@@ -89,6 +89,10 @@ class AsyncChat(ClientOwner):
         """Remove the last message, and return it or None. See `Chat.pop`."""
         return await self._log.pop(self._client)
 
+    async def finish_erasures(self) -> None:
+        """Erase what an interrupted `pop` has left in history. See `Chat.finish_erasures`."""
+        await self._log.finish_erasures(self._client)
+
     async def delete(self) -> None:
         """Remove the chat. See `Chat.delete`."""
         await self._log.clear(self._client, "chat deleted")
