@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 from statehouse.cli.main import run
-from statehouse.errors import PermissionDeniedError
+from statehouse.errors import InvalidRequestError, PermissionDeniedError
 from statehouse.models.retention import RetentionRule
 
 CUSTOMERS = ["customer/1", "customer/2"]
@@ -56,6 +56,13 @@ def test_other_values_may_begin_with_a_dash(ctl, client):
 def test_a_double_dash_as_a_value_does_not_end_the_check(ctl, crm):
     result = ctl("erase", "crm", "--prefix", "--", "--reason", "--dry-run")
     assert "--reason needs a value" in result.err
+
+
+@pytest.mark.parametrize("name", ["everything", "forks", "remove"])
+def test_the_text_false_does_not_widen_a_programs_erasure(client, crm, name):
+    with pytest.raises(InvalidRequestError, match=f"{name} is 'false'"):
+        client.erase("crm", **{"everything": True, name: "false"})
+    assert crm() == CUSTOMERS
 
 
 def test_empty_credentials_do_not_choose_another_cluster(ctl, server, monkeypatch):
