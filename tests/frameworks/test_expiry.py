@@ -131,10 +131,8 @@ def with_retention(tmp_path, monkeypatch):
 def test_retention_keeps_the_latest_state_and_its_messages(
     with_retention, monkeypatch, protected_by
 ):
-    if protected_by == "the node alone":  # The saver stores no seed again, and sets no label.
+    if protected_by == "the node alone":  # The saver stores no seed again.
         monkeypatch.setattr(current, "seeds_of", AsyncMock(return_value=current.Seeds()))
-        for module in ("saver", "deletion", "erasure"):
-            monkeypatch.setattr(f"{current.__package__}.{module}.label_latest", AsyncMock())
 
     async def scenario(client, trim):
         expected = {}

@@ -283,15 +283,16 @@ async def test_expiry_reports_a_long_copy_as_erased():
 @pytest.mark.slow
 @pytest.mark.usefixtures("long_copy")
 def test_a_write_to_a_copy_during_the_erasure_is_reported(statehouse, eraser, monkeypatch):
-    erase_fork = erasure._erase_fork
+    erase_agent = erasure._erase_agent
 
     async def written_afterwards(*arguments):
-        erased = await erase_fork(*arguments)
-        statehouse.put("copy", f"{CHUNKS}000000", b"late")
+        erased = await erase_agent(*arguments)
+        if erased.agent == "copy":
+            statehouse.put("copy", f"{CHUNKS}000000", b"late")
         return erased
 
     Thread(statehouse, "next", turns=1)
-    monkeypatch.setattr(erasure, "_erase_fork", written_afterwards)
+    monkeypatch.setattr(erasure, "_erase_agent", written_afterwards)
     with pytest.raises(StatehouseError, match=r"copies \['copy'\] were not: they were written"):
         eraser.prune(["t", "next"], strategy="delete")
     assert not has_text(statehouse)

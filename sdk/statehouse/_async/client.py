@@ -1445,10 +1445,14 @@ class AsyncStatehouse:
             except CursorMovedError:
                 raise  # Retrying cannot help: the subscription's position is out of date.
             except ConflictError as error:
-                pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
-                if pause_s is None:
-                    raise _gave_up(error, retry.attempts_made) from error
-            await self._session.pause(pause_s)
+                await self._pause_after(error, retry)
+
+    async def _pause_after(self, conflict: ConflictError, retry: ConflictRetry) -> None:
+        """Wait before the next attempt, or raise ConflictError if there is none."""
+        pause_s = retry.pause_s(time.monotonic(), self._session.jitter())
+        if pause_s is None:
+            raise _gave_up(conflict, retry.attempts_made) from conflict
+        await self._session.pause(pause_s)
 
     # -- Undo -------------------------------------------------------------------------------------
 
@@ -2017,8 +2021,14 @@ class AsyncStatehouse:
             assert await client.get("scout", "route") == "north"
             ```
         """
-        tx = self._scope.transaction(metadata)
-        point = await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
+        retry = ConflictRetry(TRANSACT_ATTEMPTS, time.monotonic() + self.timeout)
+        while True:
+            tx = self._scope.transaction(metadata)
+            try:
+                point = await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
+                break
+            except ConflictError as error:
+                await self._pause_after(error, retry)
         if at is not None:
             await self._session.run(
                 fork_users.add_later_user, self._scope.transaction(metadata), point

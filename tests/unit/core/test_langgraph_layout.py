@@ -49,7 +49,8 @@ def as_stored(value):
 
 
 def test_both_sides_have_the_same_constants():
-    for name in ("CHANNELS", "CHECKPOINTS", "NEWEST", "TRANSCRIPTS", "WRITES", "WHOLE_CHECKPOINT"):
+    prefixes = ("CHANNELS", "CHECKPOINTS", "NEWEST", "TRANSCRIPTS", "WRITES")
+    for name in (*prefixes, "KEPT_CHUNKS", "LATEST_LABELS", "WHOLE_CHECKPOINT"):
         assert getattr(node, name) == getattr(layout, name)
     assert node.CHUNK_BYTES_MAX == chunks.CHUNK_BYTES_MAX
     assert node.STORE_AGENTS == store_layout.AGENTS

@@ -355,10 +355,7 @@ class ThreadDeleteRequest(Body):
 
 async def delete_thread(caller: Caller, request: ThreadDeleteRequest) -> Done:
     """Delete a LangGraph thread, and remove its agent unless that has other keys."""
-    saver = _saver(caller)
-    await saver.adelete_thread(request.thread_id)
-    if request.erase:
-        await saver.erase_deleted(request.thread_id)
+    await _saver(caller).delete(request.thread_id, erase=request.erase)
     return Done()
 
 

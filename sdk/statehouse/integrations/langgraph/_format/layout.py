@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from statehouse._values.names import (
+    RESERVED,
     SUFFIX_BYTES,
     fit_name,
     fit_segment,
@@ -45,7 +46,12 @@ STOPPED: Final = "langgraph/stopped"
 """Written with each error or interrupt that stops a run, for other commits to depend on."""
 TRANSCRIPTS: Final = "langgraph/transcript/"
 REQUESTS: Final = REQUESTS_PREFIX
+DELETIONS: Final = "langgraph/deletions"
+"""Deleted by each commit that deletes checkpoints, for other commits to depend on."""
+KEPT_CHUNKS: Final = f"{RESERVED}kept/"
+"""Replaces `CHANNELS` in the key of a precondition, which then fails if that chunk is trimmed."""
 LATEST_LABELS: Final = "langgraph/latest/"
+"""The prefix of the labels with which savers up to 0.11.0 protected a latest checkpoint."""
 IMPORT_STAMP: Final = "langgraph/import"
 """In an imported thread: a fingerprint of the rows that its source had at the time."""
 IMPORT_DIGESTS: Final = "langgraph/import-digests"
@@ -212,11 +218,6 @@ class GraphKeys:
     def newest(self) -> str:
         """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
         return f"{NEWEST}{self.segment}"
-
-    @property
-    def latest_label(self) -> str:
-        """The label that keeps the latest checkpoint's values, if later commits replaced them."""
-        return f"{LATEST_LABELS}{self.segment}"
 
     def channel(self, name: str) -> str:
         """Return the key prefix of a channel's chunks, without the trailing slash."""

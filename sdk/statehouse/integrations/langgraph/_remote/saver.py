@@ -319,17 +319,16 @@ class RawSaver(StatehouseSaver):
         rows = await self._client.read(*reads, preview_bytes=0) if reads else []
         return all(row.exists for row in rows)
 
-    async def adelete_thread(self, thread_id: str) -> None:
-        await super().adelete_thread(thread_id)
+    async def delete(self, thread_id: str, *, erase: bool) -> None:
+        """Delete a thread. With `erase`, also erase its history and its copies."""
         thread = GraphKeys(thread_id, "").thread
+        deleted_at = await self._delete_one_thread(self._client, thread)
         for graph in self._latest.keys():  # noqa: SIM118
             if graph.thread == thread:
                 self._latest.discard(graph)
-
-    async def erase_deleted(self, thread_id: str) -> None:
-        """Erase the history of a deleted thread, and its copies."""
-        thread = GraphKeys(thread_id, "").thread
-        deletion.check_copies_erased({thread: await deletion.erase_thread(self._client, thread)})
+        if erase:
+            remaining = await deletion.erase_thread(self._client, thread, deleted_at)
+            deletion.check_copies_erased({thread: remaining})
 
     async def _parent_values(self, config: Config, etag: str) -> RawValues:
         graph, digest = GraphKeys.of(config), etag.removesuffix(_STOPPED)

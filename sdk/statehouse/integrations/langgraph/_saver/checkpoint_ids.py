@@ -55,14 +55,11 @@ async def read_surroundings(
 
 def check_order(
     graph: GraphKeys, checkpoint_id: str, parent_id: str, surroundings: Surroundings
-) -> StateResult | None:
-    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's.
-
-    Returns the record of the checkpoint that stays the latest, if that is another one.
-    """
+) -> None:
+    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's."""
     own, parent, latest = surroundings
     if _ticks_of(checkpoint_id) is None or own.exists or not latest:
-        return None
+        return
     precedes_parent = precedes(checkpoint_id, parent_id)
     latest_id = latest[0].value["id"]
     ahead_s = _ahead_s(latest_id)
@@ -74,7 +71,6 @@ def check_order(
             f" is {ahead_s:.0f} s ahead of this host's clock. Synchronize the hosts' clocks and"
             " retry once that time has passed, or continue in a new thread"
         )
-    return latest[0] if checkpoint_id < latest_id else None
 
 
 def _ahead_s(checkpoint_id: str) -> float:

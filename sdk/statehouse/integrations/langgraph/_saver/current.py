@@ -1,21 +1,18 @@
 """Keeps retention from trimming what a graph's latest checkpoint needs.
 
-Retention trims only replaced versions, and a checkpoint normally writes the current version of all
-its chunks. There are two exceptions:
-
-- A `DeltaChannel` is rebuilt from its *seed*, the snapshot in an ancestor. A branch from an older
-  checkpoint may need a seed that a later snapshot has replaced. Its commit stores the replaced
-  chunks again; see `_format/seeds.py`.
-- A checkpoint becomes the latest when those after it are deleted, or stays it when a concurrent run
-  or an erasing `prune` commits an older id. A label then keeps its values.
+Retention trims only replaced versions, and a checkpoint writes the current version of all its
+chunks. But a `DeltaChannel` is rebuilt from its *seed*, the snapshot in an ancestor. A branch from
+an older checkpoint may need a seed that a later snapshot has replaced. Its commit stores the
+replaced chunks again; see `_format/seeds.py`. The node keeps all else that a thread or a copy
+needs.
 """
 
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedError
-from statehouse.errors import LostValueError, TrimmedError
+from statehouse import AsyncStatehouse
+from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.seeds import seed_commits
@@ -45,12 +42,15 @@ class Seeds:
         chunks: The chunks that must be stored again, by key.
         current: The rows that must not change before the commit: the other chunks, and the records
             that say how the restored seeds are cut.
+        missing_parent: The id of the checkpoint at which the way to a seed ends, because it is not
+            stored. Otherwise empty.
     """
 
     layouts: dict[str, Layout] = field(default_factory=dict)
     restored: set[str] = field(default_factory=set)
     chunks: dict[str, bytes] = field(default_factory=dict)
     current: list[Any] = field(default_factory=list)
+    missing_parent: str = ""
 
 
 async def seeds_of(
@@ -63,6 +63,8 @@ async def seeds_of(
     """Read the seeds of a new checkpoint's delta channels. Unreadable ones are left out."""
     seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
     walk = await ancestors(client, None, graph, start, channels)
+    if walk.is_broken:
+        seeds.missing_parent = (walk.records or [start])[-1].value["parent"]
     for name, record in walk.seeds.items():
         rows = present = await channel_rows(client, graph, record, name, None)
         restored_at = walk.restored_at[name]
@@ -94,13 +96,3 @@ def _count_equal(rows: list[Any], present: list[Any]) -> int:
         if not now.exists or now.value != row.value:
             return index
     return len(rows)
-
-
-async def label_latest(tx: AsyncTransaction, graph: GraphKeys, record: Any) -> None:
-    """Commit a label that keeps a checkpoint's values, unless they are trimmed already."""
-    tx.label(graph.thread, graph.latest_label, record.commit_ts)
-    try:
-        await tx.commit()
-    except TransactionAbortedError as error:
-        if not isinstance(error.cause, TrimmedError):
-            raise

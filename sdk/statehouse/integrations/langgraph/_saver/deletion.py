@@ -1,26 +1,40 @@
-"""Deletes threads or individual checkpoints, and optionally erases them from history."""
+"""Deletes threads or individual checkpoints, and optionally erases them from history.
 
-from collections.abc import Callable, Iterable, Mapping
+A turn, a copy or a crash may come between any two calls. So every deletion follows two rules:
+
+- Its commits are conditional on the whole thread being unchanged since it was read. After a
+  conflict it reads and decides again, so the result is that of the other call followed by this one.
+- If it needs several commits, children go before their parents. Whichever checkpoint is the latest
+  after one of them can therefore be read.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
+    InvalidRequestError,
     NotFoundError,
     StaleOwnerError,
     StatehouseError,
 )
+from statehouse.conversations._decoding.tagging import FRAMEWORK
 from statehouse.conversations.model import THREAD_DELETED
+from statehouse.errors import LostValueError, PermissionDeniedError, TrimmedError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
-from statehouse.integrations._base.deletion import remove_if_empty
+from statehouse.integrations._base.deletion import erase_values, remove_if_empty
+from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
     CHECKPOINTS,
+    DELETIONS,
+    KEPT_CHUNKS,
     LATEST_LABELS,
     NEWEST,
     REQUESTS,
@@ -29,40 +43,66 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     delta_channels,
 )
-from statehouse.integrations.langgraph._saver.current import label_latest
 from statehouse.integrations.langgraph._saver.erasure import (
     check_no_copies,
     copies_of,
     erase_deleted,
 )
-from statehouse.integrations.langgraph._saver.reader import ancestors
-from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
+from statehouse.integrations.langgraph._saver.origins import origins_of
+from statehouse.integrations.langgraph._saver.reader import (
+    ancestors,
+    following_rewrites,
+    lost_value_error,
+)
+from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.retagging import retag
+from statehouse.integrations.langgraph._saver.tagging import NAME
 from statehouse.models.attributes import ATTRIBUTES_KEY
+from statehouse.models.retention import ErasureStatus
 
 Begin = Callable[..., AsyncTransaction]
 
 
-async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> None:
-    """Delete the saver's keys, and remove the agent if it has no others."""
+_METADATA: Final[dict[str, Any]] = {"actor": "langgraph", "reason": THREAD_DELETED}
 
-    async def attempt() -> None:
+_REQUIRED_CHUNKS_MAX: Final = 4000
+"""Per commit, out of its 4,096 preconditions."""
+
+
+class _Chunk(NamedTuple):
+    """One version of a chunk of a channel."""
+
+    commit_ts: int
+    key: str
+
+
+# -- Whole threads
+
+
+async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> int:
+    """Delete the saver's keys, and remove the agent if it has no others.
+
+    Returns the commit_ts of the thread's end. Later checkpoints belong to the next conversation.
+    """
+
+    async def attempt() -> int | None:
         tx = begin(client, thread, reason=THREAD_DELETED)
         tx._mark_step("remove", thread)  # noqa: SLF001  # a gateway's repeat must find this commit
+        since = await _now(client, thread)
         first = await tx.list_keys(thread, limit=1)
         last = await tx.list_keys(thread, limit=1, reverse=True)
         if not all(key.startswith(THREAD_KEYS) for key in first + last):
-            await delete_thread_keys(client, begin, thread)
-            # That takes any number of commits, so an empty one tells a repeat that it is done.
-            done = client.begin_transaction(actor="langgraph", reason=THREAD_DELETED)
-            if done._mark_step("remove", thread):  # noqa: SLF001  # the same step as above
-                await done.commit()
-        elif first or await _is_emptied_thread(client, thread):
+            return None
+        if first or await _is_emptied_thread(client, thread):
             tx.remove_agent(thread)
-            await tx.commit()
+            return await tx.commit()
+        return since
 
-    with suppress(AlreadyCommittedError):
-        await retry_conflicts(client, attempt)
+    try:
+        deleted_at = await retry_conflicts(client, attempt)
+        return await delete_thread_keys(client, begin, thread) if deleted_at is None else deleted_at
+    except AlreadyCommittedError as repeat:
+        return repeat.commit_ts
 
 
 async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:
@@ -73,37 +113,101 @@ async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:
     return bool([version async for version in versions if version.version])
 
 
-async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str) -> None:
-    """Delete the saver's keys, but keep the agent."""
-    keys = await client.list_keys(thread, prefix=THREAD_KEYS, reverse=True)
-    # Delete children before parents, and values last: an interruption leaves intact checkpoints.
-    keys.sort(key=lambda key: (not key.startswith(NEWEST), not key.startswith(CHECKPOINTS)))
-    await _delete_keys(client, begin, thread, keys, THREAD_DELETED)
+async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str) -> int:
+    """Like `delete_thread`, but keep the agent."""
+    begin = partial(begin, client, thread, reason=THREAD_DELETED)
+
+    async def end_thread() -> int:
+        since = await _now(client, thread)
+        keys = await client.list_keys(thread, prefix=THREAD_KEYS, reverse=True)
+        is_listed = NAME in (await client.get_attributes(thread)).get(FRAMEWORK, ())
+        # Values go last, so that an interruption leaves intact checkpoints.
+        keys.sort(key=lambda key: (not key.startswith(NEWEST), not key.startswith(CHECKPOINTS)))
+        batches = _batches_of(keys) or [[]]
+        while len(batches) > 1 and batches[1][0].startswith((NEWEST, CHECKPOINTS)):
+            since = await _deleting(begin(), thread, batches.pop(0), since).commit()
+        # This commit deletes the last checkpoint.
+        tx = _deleting(begin(), thread, batches[0], since)
+        is_step = tx._mark_step("remove", thread)  # noqa: SLF001  # as in `delete_thread`
+        if is_listed:
+            tx.set_attributes(thread, {FRAMEWORK: []})
+        return await tx.commit() if keys or is_listed or is_step else since
+
+    async def delete_remaining_values() -> None:
+        rows = await client.scan_prefix(thread, THREAD_KEYS, preview_bytes=0)
+        old = {row.key: row for row in rows if row.commit_ts < deleted_at}
+        for batch in _batches_of(list(old)):
+            tx = begin()
+            for key in batch:
+                tx.delete(thread, key, if_unchanged_since=old[key].served_at)
+            await tx.commit()
+
+    deleted_at = await retry_conflicts(client, end_thread)
+    await retry_conflicts(client, delete_remaining_values)
     for label in await client.labels.list(thread):
         if label.name.startswith(LATEST_LABELS):
             with suppress(NotFoundError):
                 await client.labels.delete(thread, label.name, actor="langgraph")
-    await retag(client, RawCodec(), partial(begin, client, thread, reason=THREAD_DELETED), thread)
+    return deleted_at
 
 
-async def erase_thread(client: AsyncStatehouse, thread: str) -> list[str]:
+async def erase_thread(client: AsyncStatehouse, thread: str, deleted_at: int) -> list[str]:
     """Erase the saver's keys in a deleted thread and its copies, and remove emptied copies.
+
+    A conversation that has begun since `deleted_at` stays, and so do its copies.
 
     Returns the copies that still have values, for `check_copies_erased`.
     """
-    metadata: dict[str, Any] = {"actor": "langgraph", "reason": THREAD_DELETED}
     try:
-        erased = await client.erase(thread, prefix=THREAD_KEYS, forks=True, timeout=0, **metadata)
+        preview = await client.erase(thread, prefix=THREAD_KEYS, forks=True, dry_run=True)
     except NotFoundError:
         return []
+    for copy in preview.forks:
+        if not await _is_later_copy(client, copy.agent, thread, deleted_at):
+            with suppress(PermissionDeniedError):  # It is returned below.
+                await erase_values(client, copy.agent, prefixes=[THREAD_KEYS], **_METADATA)
+    erased = await _erase_ended_conversation(client, thread, deleted_at)
+    before = erased.before or erased.commit_ts
     with suppress(NotFoundError):
         await client.erase(
-            thread, key=ATTRIBUTES_KEY, before=erased.commit_ts, forks=True, timeout=0, **metadata
+            thread, key=ATTRIBUTES_KEY, before=before, forks=True, timeout=0, **_METADATA
         )
-    for copy in sorted(await copies_of(client, thread)):
+    for name in sorted(await copies_of(client, thread)):
         with suppress(StaleOwnerError):
-            await remove_if_empty(client, copy, **metadata)
-    return [copy.agent for copy in erased.remaining if copy.relation == "fork"]
+            await remove_if_empty(client, name, **_METADATA)
+    remaining = [copy.agent for copy in erased.remaining if copy.relation == "fork"]
+    return [
+        name for name in remaining if not await _is_later_copy(client, name, thread, deleted_at)
+    ]
+
+
+async def _is_later_copy(client: AsyncStatehouse, copy: str, thread: str, deleted_at: int) -> bool:
+    """Return whether a copy descends from the conversation that followed a thread's deletion."""
+    try:
+        lineage = await client.lineage(copy, forks=False)
+    except (NotFoundError, PermissionDeniedError):
+        return False
+    return any(
+        point.parent_id == thread and point.commit_ts > deleted_at for point in lineage.ancestry
+    )
+
+
+async def _erase_ended_conversation(
+    client: AsyncStatehouse, thread: str, deleted_at: int
+) -> ErasureStatus:
+    """Erase all of the saver's values, or only the older ones if the thread has begun again.
+
+    The first is preferred, because only that stops every run in progress; see `_base/fence.py`.
+    """
+    erase = partial(client.erase, thread, prefix=THREAD_KEYS, timeout=0, **_METADATA)
+
+    async def attempt() -> ErasureStatus:
+        since = await _now(client, thread)
+        if await client.list_keys(thread, prefix=CHECKPOINTS, limit=1):
+            return await erase(before=deleted_at + 1)
+        return await erase(if_unchanged_since=since)
+
+    return await retry_conflicts(client, attempt)
 
 
 def check_copies_erased(remaining: Mapping[str, list[str]]) -> None:
@@ -120,6 +224,9 @@ def check_copies_erased(remaining: Mapping[str, list[str]]) -> None:
         )
 
 
+# -- Some checkpoints of a thread
+
+
 async def delete_for_runs(
     client: AsyncStatehouse, codec: Codec, begin: Begin, run_ids: Iterable[str], erase: bool = False
 ) -> None:
@@ -132,23 +239,27 @@ async def delete_for_runs(
                 if operation.system_change is None:
                     keys.setdefault(operation.agent_id, set()).add(operation.key)
         for thread, run_keys in keys.items():
-            # This verified read also covers the thread's events, which the replay did not verify.
-            records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
-            to_delete = run_keys.intersection(record.key for record in records)
-            retained = set[str]()
-            for record in records:
-                graph, _ = GraphKeys.of_checkpoint(thread, record.key)
-                parent = graph.checkpoint(record.value["parent"] or "-")
-                if parent in to_delete and record.key not in to_delete:
-                    retained |= await _dependencies(client, codec, graph, record)
-            if erase:
-                await check_no_copies(client, thread)
-            to_delete -= retained
+            choose = partial(_unneeded_of_run, client, codec, thread, run_keys)
+            cause = f"run {run_id}"
             await _delete(
-                client, codec, begin, thread, to_delete, f"run {run_id}", keep_users=False
+                client, codec, begin, thread, choose, cause, erase=erase, keep_users=False
             )
-            if erase:
-                await erase_deleted(client, codec, begin, thread)
+
+
+async def _unneeded_of_run(
+    client: AsyncStatehouse, codec: Codec, thread: str, run_keys: set[str]
+) -> set[str]:
+    """Return those of a run's checkpoints that no other checkpoint depends on."""
+    # This verified read also covers the thread's events, which the replay did not verify.
+    records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
+    to_delete = run_keys.intersection(record.key for record in records)
+    retained = set[str]()
+    for record in records:
+        graph, _ = GraphKeys.of_checkpoint(thread, record.key)
+        parent = graph.checkpoint(record.value["parent"] or "-")
+        if parent in to_delete and record.key not in to_delete:
+            retained |= await _dependencies(client, codec, graph, record)
+    return to_delete - retained
 
 
 async def prune(
@@ -158,6 +269,12 @@ async def prune(
 
     As in the PostgreSQL saver, a subgraph call is deleted with the checkpoint that it started from.
     """
+    choose = partial(_unneeded_by_latest, client, codec, thread)
+    await _delete(client, codec, begin, thread, choose, "pruning", erase=erase, keep_users=True)
+
+
+async def _unneeded_by_latest(client: AsyncStatehouse, codec: Codec, thread: str) -> set[str]:
+    """Return the checkpoints that `prune` deletes."""
     keys = dict.fromkeys(await client.list_keys(thread, prefix=CHECKPOINTS))
     # The keys are sorted, so each graph's latest checkpoint wins.
     newest = {GraphKeys.of_checkpoint(thread, key)[0]: key for key in keys}
@@ -178,11 +295,7 @@ async def prune(
         ):
             continue
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
-    if erase:
-        await check_no_copies(client, thread)
-    await _delete(client, codec, begin, thread, set(keys) - retained, "pruning", keep_users=True)
-    if erase:
-        await erase_deleted(client, codec, begin, thread)
+    return set(keys) - retained
 
 
 async def _dependencies(
@@ -202,78 +315,205 @@ async def _delete(
     codec: Codec,
     begin: Begin,
     thread: str,
-    checkpoints: set[str],
+    choose: Callable[[], Awaitable[set[str]]],
     cause: str,
     *,
+    erase: bool,
     keep_users: bool,
 ) -> None:
-    """Delete checkpoints, their pending writes, and channels that no later checkpoint uses."""
-    if not checkpoints:
-        return
-    # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
-    to_delete = await client.list_keys(thread, prefix=REQUESTS)
-    for newest in await client.scan_prefix(thread, NEWEST):
-        ns = newest.key.removeprefix(NEWEST)
-        if f"{CHECKPOINTS}{ns}/{newest.value}" in checkpoints:
-            prefix = f"{CHECKPOINTS}{ns}/"
-            remaining_at = await _label_remaining(client, begin, thread, prefix, checkpoints)
-            await _delete_channels(client, begin, thread, newest, f"{CHANNELS}{ns}/", remaining_at)
-    for key in await client.list_keys(thread, prefix=WRITES):
-        ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
-        if f"{CHECKPOINTS}{ns}/{checkpoint_id}" in checkpoints:
-            to_delete.append(key)
-    # Delete checkpoint records last: a retry finds the remaining work through them.
-    to_delete += sorted(checkpoints)
-    await _delete_keys(client, begin, thread, to_delete, f"deleted by {cause}")
-    begin = partial(begin, client, thread, reason=f"deleted by {cause}")
-    await retag(client, codec, begin, thread, keep_users=keep_users)
+    """Delete the checkpoints whose keys `choose` returns. After a conflict, it is called again."""
+    begin_deletion = partial(begin, client, thread, reason=f"deleted by {cause}")
+    commits = 0
+
+    async def attempt() -> None:
+        nonlocal commits
+        since = await _now(client, thread)
+        if erase and not commits:  # The erasure checks again, and says what was done by then.
+            await check_no_copies(client, thread)
+        try:
+            steps = await _plan(client, codec, thread, await choose())
+        except LostValueError as error:
+            done = "Some of them were deleted" if commits else "Nothing of it was deleted"
+            raise InvalidRequestError(
+                f"without these checkpoints, thread {thread!r} would go back to one that was"
+                f" trimmed, pruned or erased, and could no longer be read. {done}. To remove"
+                " messages, use update_state, or delete the whole thread"
+            ) from error
+        for keys, needed_chunks in steps:
+            tx = _deleting(begin_deletion(), thread, keys, since)
+            # Retention is no commit, so the condition on the thread does not cover it. It trims the
+            # oldest chunks first.
+            for commit_ts, key in sorted(needed_chunks)[:_REQUIRED_CHUNKS_MAX]:
+                name = KEPT_CHUNKS + key.removeprefix(CHANNELS)
+                tx.require(thread, name, unchanged_since=commit_ts)
+            since = await tx.commit()
+            commits += 1
+
+    try:
+        await retry_conflicts(client, attempt)
+        if commits:
+            await retag(client, codec, begin_deletion, thread, keep_users=keep_users)
+        if erase:
+            await erase_deleted(client, codec, begin, thread)
+    except ConflictError as error:
+        done = "was left unfinished" if commits else "deleted nothing"
+        raise ConflictError(
+            f"thread {thread!r} kept changing, so the deletion of its checkpoints {done}"
+            f"{', and erased nothing' if erase else ''}. The thread is intact; repeat the call",
+            error.conflicts,
+        ) from error
 
 
-async def _label_remaining(
-    client: AsyncStatehouse, begin: Begin, thread: str, prefix: str, deleted: set[str]
-) -> int:
-    """Keep retention from trimming the checkpoint that becomes a graph's latest.
+class _Step(NamedTuple):
+    """One commit of a deletion.
 
-    Returns its commit_ts, or 0 if no checkpoint remains.
+    Attributes:
+        keys: The keys that it deletes.
+        needed_chunks: The chunks of the checkpoints that it makes the latest of their graphs.
     """
-    if remaining := set(await client.list_keys(thread, prefix=prefix)) - deleted:
-        record = await client.get_state(thread, max(remaining))
-        graph, _ = GraphKeys.of_checkpoint(thread, record.key)
-        tx = begin(client, thread, reason="an earlier checkpoint becomes the latest")
-        await label_latest(tx, graph, record)
-        return record.commit_ts
-    return 0
+
+    keys: list[str]
+    needed_chunks: list[_Chunk]
 
 
-async def _delete_keys(
-    client: AsyncStatehouse, begin: Begin, thread: str, keys: list[str], reason: str
-) -> None:
-    for start in range(0, len(keys), OPERATIONS_MAX):
-        tx = begin(client, thread, reason=reason)
-        for key in keys[start : start + OPERATIONS_MAX]:
-            tx.delete(thread, key)
-        await tx.commit()
+async def _plan(
+    client: AsyncStatehouse, codec: Codec, thread: str, checkpoints: set[str]
+) -> list[_Step]:
+    """Return the commits that delete checkpoints and all that belongs to them.
+
+    Raises:
+        LostValueError: After one of them, a graph's latest checkpoint could not be read.
+    """
+    if not checkpoints:
+        return []
+    stored: dict[GraphKeys, list[str]] = {}
+    for key in await client.list_keys(thread, prefix=CHECKPOINTS):
+        stored.setdefault(GraphKeys.of_checkpoint(thread, key)[0], []).append(key)
+    keys = await _current_values_of(client, thread, stored, checkpoints)
+    # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
+    keys += await client.list_keys(thread, prefix=REQUESTS)
+    groups = [[key] for key in keys] + await _with_pending_writes(client, thread, checkpoints)
+    steps, deleted = [], set[str]()
+    for batch in _pack(groups):
+        deleted.update(batch)
+        needed = []
+        for graph, graph_keys in stored.items():
+            latest = _pop_deleted(graph_keys, deleted)
+            # A graph that loses all its checkpoints is no longer read.
+            if latest and not checkpoints.issuperset(graph_keys):
+                needed += await _chunks_to_keep(client, codec, graph, latest)
+        steps.append(_Step(batch, needed))
+    return steps
 
 
-async def _delete_channels(
-    client: AsyncStatehouse, begin: Begin, thread: str, newest: Any, channels: str, after: int
-) -> None:
-    """Delete the chunks written after a commit, stopping if another writer continues the thread.
+def _pop_deleted(keys: list[str], deleted: set[str]) -> str | None:
+    """Remove deleted keys from the end of a list. Return the new last key, if there is one."""
+    count = len(keys)
+    while keys and keys[-1] in deleted:
+        keys.pop()
+    return keys[-1] if 0 < len(keys) < count else None
+
+
+async def _current_values_of(
+    client: AsyncStatehouse, thread: str, stored: dict[GraphKeys, list[str]], checkpoints: set[str]
+) -> list[str]:
+    """Return the keys that hold the current values of a graph for one of these checkpoints.
 
     Older checkpoints read their channels from history. The chunks that stay let a thread continue
     whose values are too large to be stored again.
     """
-    rows = await client.scan_prefix(thread, channels, preview_bytes=0)
-    keys = [row.key for row in rows if row.commit_ts > after]
-    since = newest.served_at
-    for start in range(0, len(keys) or 1, OPERATIONS_MAX):
-        tx = begin(client, thread, reason="the newest checkpoint is deleted")
-        tx.require(thread, newest.key, unchanged_since=since)
-        if start == 0:
-            tx.delete(thread, newest.key)
-        for key in keys[start : start + OPERATIONS_MAX]:
-            tx.delete(thread, key)
+    markers, chunks = [], []
+    for newest in await client.scan_prefix(thread, NEWEST):
+        key = f"{CHECKPOINTS}{newest.key.removeprefix(NEWEST)}/{newest.value}"
+        if key not in checkpoints:
+            continue
+        graph, _ = GraphKeys.of_checkpoint(thread, key)
+        remaining_at = 0
+        if remaining := set(stored.get(graph, ())) - checkpoints:
+            record = await client.get_state(thread, max(remaining), preview_bytes=0)
+            remaining_at = record.commit_ts
+        rows = await client.scan_prefix(thread, graph.channels, preview_bytes=0)
+        markers.append(newest.key)
+        chunks += [row.key for row in rows if row.commit_ts > remaining_at]
+    # Readers trust a graph's current chunks for as long as its `NEWEST` key exists.
+    return markers + chunks
+
+
+async def _with_pending_writes(
+    client: AsyncStatehouse, thread: str, checkpoints: set[str]
+) -> list[list[str]]:
+    """Return the keys of each checkpoint's pending writes and of its record, children first."""
+    writes: dict[str, list[str]] = {}
+    for key in await client.list_keys(thread, prefix=WRITES):
+        ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
+        writes.setdefault(f"{CHECKPOINTS}{ns}/{checkpoint_id}", []).append(key)
+    # Ids increase over time, also from a checkpoint to those of the subgraphs that it calls.
+    children_first = sorted(checkpoints, key=lambda key: key.rpartition("/")[2], reverse=True)
+    # The record goes last, because a retry finds the remaining work through it.
+    return [[*writes.get(key, ()), key] for key in children_first]
+
+
+async def _chunks_to_keep(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, key: str
+) -> list[_Chunk]:
+    """Return the chunks that a checkpoint is read from. Raises LostValueError if it cannot be."""
+
+    async def check(record: Any) -> list[_Chunk]:
+        at = record.commit_ts
+        (origin,) = await origins_of(client, [(graph, at)])
         try:
-            since = await tx.commit()
-        except ConflictError:
-            return
+            rows = await client.scan_prefix(origin.thread, graph.channels, at=at, preview_bytes=0)
+        except TrimmedError as error:
+            raise lost_value_error(graph, record, "a value") from error
+        present = {row.key for row in rows}
+        for name in record.value["values"]:
+            descriptor = Descriptor.of(record.value, name)
+            if not present.issuperset(chunk_keys(graph.channel(name), descriptor)):
+                raise lost_value_error(graph, record, f"channel {name}")
+        deltas = set(delta_channels(codec.metadata(record.value["metadata"])))
+        walk = await ancestors(client, codec, graph, record, deltas - set(record.value["values"]))
+        if walk.is_broken:
+            raise lost_value_error(graph, record, "the history of a channel")
+        # Older ones are inherited, and so kept. A condition from before a removal would never hold.
+        removed_at = (await client.lineage(graph.thread, forks=False)).removed_at
+        return [_Chunk(row.commit_ts, row.key) for row in rows if row.commit_ts > removed_at]
+
+    record = await client.get_state(graph.thread, key)
+    # If it was deleted meanwhile, the commit will conflict.
+    return await following_rewrites(client, graph, record, check) if record.exists else []
+
+
+# -- Conditional commits
+
+
+async def _now(client: AsyncStatehouse, thread: str) -> int:
+    """Return a commit_ts that all later reads of a thread reflect."""
+    return (await client.get_state(thread, NEWEST)).served_at
+
+
+def _deleting(
+    tx: AsyncTransaction, thread: str, keys: Sequence[str], since: int
+) -> AsyncTransaction:
+    """Make a transaction delete keys, unless the thread was written or copied after a commit."""
+    tx.require(thread, unchanged_since=since)
+    for key in keys:
+        tx.delete(thread, key)
+    if any(key.startswith(CHECKPOINTS) for key in keys):
+        tx.delete(thread, DELETIONS)
+    return tx
+
+
+def _pack(groups: Iterable[list[str]]) -> list[list[str]]:
+    """Divide groups of keys among commits, in order. A group is split only if it exceeds one."""
+    batches: list[list[str]] = []
+    for group in groups:
+        for part in _batches_of(group):
+            if batches and len(batches[-1]) + len(part) <= OPERATIONS_MAX:
+                batches[-1] += part
+            else:
+                batches.append(part)
+    return batches
+
+
+def _batches_of(keys: list[str]) -> list[list[str]]:
+    return [keys[start : start + OPERATIONS_MAX] for start in range(0, len(keys), OPERATIONS_MAX)]

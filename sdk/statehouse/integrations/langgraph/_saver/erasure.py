@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
-from typing import Any
+from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, NotFoundError
 from statehouse._shared.erasure_export import AFTER_REWRITE
@@ -35,7 +35,6 @@ from statehouse.integrations.langgraph._format.layout import (
     Serialized,
 )
 from statehouse.integrations.langgraph._saver import transcripts, writer
-from statehouse.integrations.langgraph._saver.current import label_latest
 from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.retagging import retag
@@ -44,6 +43,8 @@ from statehouse.limits import UPLOAD_BYTES_MAX
 from statehouse.models.attributes import ATTRIBUTES_KEY
 
 Begin = Callable[..., AsyncTransaction]
+
+_METADATA: Final[dict[str, Any]] = {"actor": "langgraph", "reason": AFTER_REWRITE}
 
 
 async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
@@ -58,15 +59,22 @@ async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
     return copies | {fork.agent_id for fork in (await client.lineage(thread)).forks}
 
 
-async def check_no_copies(client: AsyncStatehouse, thread: str) -> None:
-    """Reject a thread with live copies, which still read the history that would be erased."""
+async def live_copy_of(client: AsyncStatehouse, thread: str) -> str | None:
+    """Return a copy of a thread that still reads its history, or None if there is none."""
     for copy in sorted(await copies_of(client, thread)):
         if await client.list_keys(copy, prefix=CHECKPOINTS, limit=1):
-            raise InvalidRequestError(
-                f"thread {copy!r} is a copy of {thread!r} and would lose its checkpoints, so"
-                f" nothing of {thread!r} was deleted. Delete the copy first, or delete the whole"
-                " thread, which also erases its copies"
-            )
+            return copy
+    return None
+
+
+async def check_no_copies(client: AsyncStatehouse, thread: str) -> None:
+    """Reject a thread with live copies, which still read the history that would be erased."""
+    if copy := await live_copy_of(client, thread):
+        raise InvalidRequestError(
+            f"thread {copy!r} is a copy of {thread!r} and would lose its checkpoints, so"
+            f" nothing of {thread!r} was deleted. Delete the copy first, or delete the whole"
+            " thread, which also erases its copies"
+        )
 
 
 async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str) -> None:
@@ -82,9 +90,28 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
         await tx.commit()
     await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
     await _rewrite_steps(client, codec, begin, thread, start)
-    erase = partial(erase_values, client, thread, actor="langgraph", reason=AFTER_REWRITE)
-    await erase(prefixes=[THREAD_KEYS], before=start)
-    await erase(keys=[ATTRIBUTES_KEY], before=retagged_at)
+    await retry_conflicts(client, partial(_erase_unless_copied, client, thread, start))
+    await erase_values(client, thread, keys=[ATTRIBUTES_KEY], before=retagged_at, **_METADATA)
+
+
+async def _erase_unless_copied(client: AsyncStatehouse, thread: str, before: int) -> None:
+    """Erase the values from before the rewrite. A copy that was made during it still needs them."""
+    since = (await client.get_state(thread, NEWEST)).served_at
+    if copy := await live_copy_of(client, thread):
+        raise InvalidRequestError(
+            f"the checkpoints of thread {thread!r} were deleted, but not erased from its history,"
+            f" because it was copied to {copy!r} meanwhile. Both threads are intact. To erase"
+            " them, delete the copy and repeat this call"
+        )
+    with suppress(NotFoundError):
+        await client.erase(
+            thread,
+            prefix=THREAD_KEYS,
+            before=before,
+            if_unchanged_since=since,
+            timeout=0,
+            **_METADATA,
+        )
 
 
 async def _rewrite_rows(
@@ -119,21 +146,6 @@ async def _rewrite_steps(
     # LangGraph commits in the background, so a task's writes may precede their checkpoint.
     for prefix in sorted(write_prefixes):
         await retry_conflicts(client, partial(rewrite_writes, prefix))
-    for graph, rewritten in state.items():
-        if rewritten is not None:
-            await _label_concurrent_checkpoint(client, begin, graph, rewritten.current_at)
-
-
-async def _label_concurrent_checkpoint(
-    client: AsyncStatehouse, begin: Begin, graph: GraphKeys, rewritten_at: int
-) -> None:
-    """Label a graph's latest checkpoint if a run stored it before the last rewritten one.
-
-    That rewrite may have replaced its chunks, and retention would not keep those for a copy.
-    """
-    for latest in await client.scan_prefix(graph.thread, graph.checkpoints, reverse=True, limit=1):
-        if latest.commit_ts < rewritten_at:
-            await label_latest(begin(), graph, latest)
 
 
 async def _replace_rows(begin: Begin, thread: str, rows: list[Any], start: int) -> None:

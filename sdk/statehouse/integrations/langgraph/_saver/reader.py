@@ -1,6 +1,7 @@
 """Finds checkpoints and loads their channel values."""
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -49,6 +50,7 @@ from statehouse.integrations.langgraph._saver.cached_rows import (
     Row,
     Rows,
 )
+from statehouse.integrations.langgraph._saver.origins import is_witness, origins_of, witness_query
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 
 Result = TypeVar("Result")
@@ -197,8 +199,9 @@ async def read_seed(
         gets = [Get(graph.thread, key, at=at) for key in keys]
         rows = [prefetched[get] for get in gets if get in prefetched] if prefetched else []
         try:
-            if len(rows) < len(gets):
-                rows = await channel_rows(client, graph, record, name, at, cached)
+            if len(rows) < len(gets) or not all(row.exists for row in rows):
+                origin, rows = await _read_channel(client, graph, record, name, at, cached)
+                gets = [Get(origin, key, at=at) for key in keys]
             value = serialized_channel(graph, record, rows, name)
             if at != record.commit_ts:
                 check_well_formed(graph, record, name, value)
@@ -209,25 +212,41 @@ async def read_seed(
 
 
 async def channel_rows(
-    client: AsyncStatehouse,
-    graph: GraphKeys,
-    record: Any,
-    name: str,
-    at: int | None,
-    cached: Rows = NO_ROWS,
+    client: AsyncStatehouse, graph: GraphKeys, record: Any, name: str, at: int | None
 ) -> list[Any]:
     """Read the keys of a checkpoint's channel at a point. Raises LostValueError if trimmed."""
-    # With the point in each query, the leader serves the read. A follower that served one at every
-    # turn would keep the whole cluster from replicating in batches. A scan would also fail on the
-    # trimmed chunks of other checkpoints.
-    keys, rows = chunk_keys(graph.channel(name), Descriptor.of(record.value, name)), list[Any]()
-    try:
+    _, rows = await _read_channel(client, graph, record, name, at, NO_ROWS)
+    return rows
+
+
+async def _read_channel(
+    client: AsyncStatehouse, graph: GraphKeys, record: Any, name: str, at: int | None, cached: Rows
+) -> tuple[str, list[Any]]:
+    """Return the agent that has a channel's chunks at a point, and their rows."""
+    keys = chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
+
+    async def read(thread: str, witness: list[tuple[Get, int]]) -> list[Any]:
+        # With the point in each query, the leader serves the read. A follower that served one at
+        # every turn would keep the whole cluster from replicating in batches. A scan would also
+        # fail on the trimmed chunks of other checkpoints.
+        rows: list[Any] = []
         for batch in batches(keys, len):
-            gets = [Get(graph.thread, key, at=at) for key in batch]
-            rows += await cached_rows.read(client, cached, gets)
+            gets = [Get(thread, key, at=at) for key in batch]
+            is_last = len(rows) + len(batch) == len(keys)
+            rows += await cached_rows.read(client, cached, gets, witness if is_last else ())
+        return rows
+
+    if at is None or not keys:
+        return graph.thread, await read(graph.thread, [])
+    with suppress(TrimmedError):
+        *rows, witness = await read(graph.thread, [witness_query(graph, record, at)])
+        if is_witness(witness, record):
+            return graph.thread, rows
+    (origin,) = await origins_of(client, [(graph, at)])
+    try:
+        return origin.thread, await read(origin.thread, [])
     except TrimmedError as error:
         raise lost_value_error(graph, record, f"channel {name}") from error
-    return rows
 
 
 async def read_chunks(
@@ -240,8 +259,27 @@ async def read_chunks(
     Raises:
         TrimmedError: Retention has removed a value that a graph had at one of the checkpoints.
     """
+    records = [record for _, record in matches]
+    scans = [(scan, ALL_VALUES) for scan in others]
+    witnesses = [witness_query(graph, record, record.commit_ts) for graph, record in matches]
+    trimmed = None
+    try:
+        chunks, results = await _read_chunks(client, matches, [*scans, *witnesses])
+        if all(map(is_witness, results[len(scans) :], records)):
+            return chunks, results[: len(scans)]
+    except TrimmedError as error:
+        trimmed = error
+    origins = await origins_of(client, [(graph, record.commit_ts) for graph, record in matches])
+    if trimmed and origins == [graph for graph, _ in matches]:
+        raise trimmed
+    return await _read_chunks(client, list(zip(origins, records, strict=True)), scans)
+
+
+async def _read_chunks(
+    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[tuple[Get | Scan, int]]
+) -> tuple[list[list[Any]], list[Any]]:
     plans = [_chunk_queries(*match) for match in matches]
-    queries = [*chain.from_iterable(plans), *((scan, ALL_VALUES) for scan in others)]
+    queries = [*chain.from_iterable(plans), *others]
     results = []
     for batch in batches(queries, lambda query: query_bytes(query[0])):
         results += await read_changed(client, batch)

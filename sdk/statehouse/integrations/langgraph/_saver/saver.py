@@ -92,7 +92,6 @@ from statehouse.integrations.langgraph._saver.cache import (
     read_latest,
 )
 from statehouse.integrations.langgraph._saver.claims import ThreadClaim
-from statehouse.integrations.langgraph._saver.current import label_latest
 from statehouse.integrations.langgraph._saver.deltas import delta_history
 from statehouse.integrations.langgraph._saver.group_commit import (
     CheckpointCommit,
@@ -343,9 +342,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                 # A run sends its next checkpoint even if the fence has rejected the previous one.
                 await run.fence.verify(client)
             versions |= _required_by_deltas(graph, new, found, is_in_run=run is not None)
-            if winner := checkpoint_ids.check_order(graph, checkpoint_id, parent_id, found):
-                reason = "a concurrent run stores an older checkpoint"
-                await label_latest(self._begin(client, graph.thread, reason=reason), graph, winner)
+            checkpoint_ids.check_order(graph, checkpoint_id, parent_id, found)
+            if found.parent.exists:
+                write = replace(write, ancestors_read_at=found.parent.served_at)
         fences = with_callers(fence, run)
         tag = await self._tagger.for_checkpoint(
             client,
@@ -588,19 +587,24 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     async def _delete_threads(self, client: AsyncStatehouse, thread_ids: Sequence[str]) -> None:
         remaining_copies: dict[str, list[str]] = {}
         for thread in map(thread_agent, thread_ids):
-            # Removing the agent would release this saver's own claim.
-            holds_claim = self._claim is not None and self._claim.agent_id == thread
-            delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
-            # Unlike an erasure, the deletion is rejected while another client holds a claim.
-            await delete(client, self._begin, thread)
-            self._cache.discard_contents(thread)
+            deleted_at = await self._delete_one_thread(client, thread)
             if self._erase_on_delete:
                 # This thread may be a copy that an earlier one has left.
                 for copies in remaining_copies.values():
                     if thread in copies:
                         copies.remove(thread)
-                remaining_copies[thread] = await deletion.erase_thread(client, thread)
+                remaining_copies[thread] = await deletion.erase_thread(client, thread, deleted_at)
         deletion.check_copies_erased(remaining_copies)
+
+    async def _delete_one_thread(self, client: AsyncStatehouse, thread: str) -> int:
+        """Delete a thread without erasing it, and return the commit_ts of its end."""
+        # Removing the agent would release this saver's own claim.
+        holds_claim = self._claim is not None and self._claim.agent_id == thread
+        delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
+        # Unlike an erasure, the deletion is rejected while another client holds a claim.
+        deleted_at = await delete(client, self._begin, thread)
+        self._cache.discard_contents(thread)
+        return deleted_at
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
         erase = self._erase_on_delete
@@ -775,7 +779,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             run_ids: The runs, in any thread.
 
         Raises:
-            InvalidRequestError: `erase_on_delete` is set, and an affected thread has a copy.
+            ConflictError: A thread never paused for long enough. The call is safe to repeat.
+            InvalidRequestError: A thread would go back to a checkpoint that can no longer be read,
+                as after retention. Or `erase_on_delete` is set, and an affected thread has a copy.
         """
         self._clients.run(self._delete_for_runs, run_ids)
 
@@ -805,6 +811,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                 but no subgraph call of a deleted checkpoint. "delete" deletes the threads.
 
         Raises:
+            ConflictError: A thread never paused for long enough. The call is safe to repeat.
             InvalidRequestError: The strategy is unknown, or pruning would erase history that a
                 copy of the thread needs.
             TypeError: `thread_ids` is a single string.
@@ -912,10 +919,7 @@ def _required_by_deltas(
     # After this error, a run still sends the rejected checkpoint's child.
     should_have_parent = is_in_run or found.parent.committed_at is not None
     if found.latest and should_have_parent:
-        raise LostValueError(
-            f"thread {graph.thread}: a DeltaChannel builds on checkpoint {new.parent_id}, which was"
-            " pruned or not stored. Nothing was written; continue from the latest checkpoint"
-        )
+        raise writer.pruned_ancestor_error(graph, new.parent_id)
     return {}
 
 

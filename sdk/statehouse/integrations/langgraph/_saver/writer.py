@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, Self
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._bridge import location_of, write_encoded
 from statehouse._values.codec import Encoded, encode
+from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.fence import Fences
 from statehouse.integrations.langgraph._format.chunks import (
@@ -17,6 +18,7 @@ from statehouse.integrations.langgraph._format.chunks import (
     split,
 )
 from statehouse.integrations.langgraph._format.layout import (
+    DELETIONS,
     LARGE_METADATA,
     OWNERSHIP,
     RESTORED_SEEDS,
@@ -149,6 +151,8 @@ class CheckpointWrite:
         tag: Sets the thread's attributes.
         versions: The versions that keys of the thread must have.
         fences: What the commit must pass.
+        ancestors_read_at: If not 0, the commit fails unless the ancestors that its delta channels
+            are rebuilt from are intact. It is a commit_ts from before this attempt.
         add_requests: Adds the recorded model requests. It is called after `begin`.
     """
 
@@ -162,6 +166,7 @@ class CheckpointWrite:
     tag: Tag = no_tag
     versions: Mapping[str, int] = field(default_factory=dict)
     fences: Fences = field(default_factory=Fences)
+    ancestors_read_at: int = 0
     add_requests: Tag = no_tag
 
 
@@ -170,7 +175,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
 
     Raises ConflictError if another checkpoint was committed after `state` was read, a key in
     `versions` has another version, or a fence rejects the commit. Raises TooLargeError if it has
-    too much new data.
+    too much new data, and LostValueError if it builds on a deleted checkpoint.
     """
     client, codec, graph = write.client, write.codec, write.graph
     state, new = write.state, write.checkpoint
@@ -184,6 +189,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     is_linear = state is not None and state.checkpoint_id == new.parent_id
     unseeded = set() if is_linear else new.deltas.difference(values, new.lost)
     seeds = await current.seeds_of(client, graph, checkpoint_id, new.parent_id, unseeded)
+    if write.ancestors_read_at and seeds.missing_parent:
+        await _check_never_stored(client, graph, seeds.missing_parent)
     chunks |= seeds.chunks
     retained = _last_snapshots(new, state, seeds) | channels
     entries = [append.entries for append in appends if append.entries]
@@ -203,10 +210,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         tx.link(thread, graph.checkpoint(new.parent_id))
     if state is not None:
         _require_state(tx, graph, state, _guarded_chunks(graph, retained, new.deltas) - set(chunks))
-    for key, version in write.versions.items():
-        tx.require(thread, key, version=version)
-    for row in (*reused, *seeds.current):
-        tx.require(thread, row.key, unchanged_since=row.served_at)
+    _require_unchanged(tx, write, [*reused, *seeds.current], has_ancestors=bool(unseeded))
 
     # Write the checkpoint, its values and the tasks' results.
     tx.write(thread, graph.newest, checkpoint_id)
@@ -258,6 +262,35 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
             cluster_id=location_of(client).cluster_id,
         ),
     )
+
+
+async def _check_never_stored(client: AsyncStatehouse, graph: GraphKeys, ancestor_id: str) -> None:
+    """Raise LostValueError if a missing ancestor was deleted, as opposed to never stored."""
+    record = await client.get_state(graph.thread, graph.checkpoint(ancestor_id), preview_bytes=0)
+    if not record.exists and record.committed_at is not None:
+        raise pruned_ancestor_error(graph, ancestor_id)
+
+
+def pruned_ancestor_error(graph: GraphKeys, ancestor_id: str | None) -> LostValueError:
+    """Return the error for a new checkpoint that could not be read without a missing one."""
+    return LostValueError(
+        f"thread {graph.thread}: a DeltaChannel builds on checkpoint {ancestor_id}, which was"
+        " pruned or not stored. Nothing was written; continue from the latest checkpoint"
+    )
+
+
+def _require_unchanged(
+    tx: AsyncTransaction, write: CheckpointWrite, rows: list[Any], *, has_ancestors: bool
+) -> None:
+    """Make a commit fail if these rows, or others that a checkpoint builds on, have changed."""
+    thread = write.graph.thread
+    for key, version in write.versions.items():
+        tx.require(thread, key, version=version)
+    for row in rows:
+        tx.require(thread, row.key, unchanged_since=row.served_at)
+    if has_ancestors and write.ancestors_read_at:
+        # There may be thousands of ancestors, so one condition stands for them all.
+        tx.require(thread, DELETIONS, unchanged_since=write.ancestors_read_at)
 
 
 def _require_state(
