@@ -318,6 +318,7 @@ def test_forget_warns_that_a_running_turn_may_record_a_shared_memory(client, bot
 @pytest.mark.parametrize(
     ("records", "name"), [(True, "memories/ada/note"), (True, "profiles/ada"), (False, CASE)]
 )
+@pytest.mark.extended
 def test_forget_does_not_warn_of_the_customers_own_memory_or_without_records(client, records, name):
     bot = Bot(client, record_requests=records)
     bot.say("ada", EMAIL if name == CASE else "Hello")
@@ -329,6 +330,7 @@ def test_forget_does_not_warn_of_the_customers_own_memory_or_without_records(cli
 
 
 @pytest.mark.parametrize("records", [False, True])
+@pytest.mark.extended
 def test_memory_erase_says_what_it_may_have_left(client, ctl, records):
     Bot(client, record_requests=records).say("ada", EMAIL)
     assert RUNNING_TURNS not in ctl("memory", "erase", CASE, "--dry-run")

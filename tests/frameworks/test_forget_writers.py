@@ -180,6 +180,7 @@ def test_without_a_filter_a_namespace_of_several_customers_is_only_proposed(clie
     assert markers_in(client) == []
 
 
+@pytest.mark.extended
 def test_without_a_filter_one_customers_namespace_and_a_shared_item_are_erased(client):
     write_in_run(client, "t1", ("memories", "1"), "marker-1", user_id="1", langfuse_user_id="ada")
     write_in_run(client, "t1", ("memories", "1"), "marker-1", user_id="1")
@@ -220,6 +221,7 @@ def test_an_exact_call_for_a_tenants_user_succeeds(client):
     assert markers_in(client) == [2]
 
 
+@pytest.mark.extended
 def test_a_thread_without_a_tenant_or_with_both_vetoes_nothing(client):
     write_in_run(client, "job", ("memories", "1"), "marker-1", user_id="1")
     for tenant in ("trial", "acme"):
@@ -228,6 +230,7 @@ def test_a_thread_without_a_tenant_or_with_both_vetoes_nothing(client):
     assert markers_in(client) == []
 
 
+@pytest.mark.extended
 def test_what_the_customer_wrote_on_another_plan_is_still_proposed(client):
     for key, plan in (("old", "free"), ("new", "pro")):
         write_in_run(client, plan, ("memories", "1"), "marker-1", key=key, plan=plan, user_id="1")

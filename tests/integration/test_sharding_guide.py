@@ -63,7 +63,9 @@ def test_namespace_moves_with_its_history(machines, tmp_path):
     old, new = (node.client_address for node in machines.nodes[:2])
     acme, globex = populate(old, "acme"), populate(old, "globex")
     acme_history, globex_history = history(old, "acme"), history(old, "globex")
-    routing, full_backup, restore, check, *rest = markdown.snippets(PAGE.name, PAGE.read_text())
+    snippets = markdown.snippets(PAGE.name, PAGE.read_text())
+    runnable = [snippet for snippet in snippets if snippet.runs and not snippet.not_run]
+    routing, full_backup, restore, check, *rest = runnable
     late_write = python('with connect("globex") as globex: globex.put("support", "late", 1)')
     run(machines, [routing, full_backup, late_write, restore, check, *rest])
 
