@@ -118,7 +118,7 @@ def as_read(text: str) -> str:
 
 def _without_json_escapes(line: str) -> str:
     r"""Decode a line's escapes only if it is JSON, because in `C:\new` there is no line break."""
-    return decode_json_escapes(line) if is_json_document(line) else line
+    return decode_json_escapes(line) if "\\" in line and is_json_document(line) else line
 
 
 def is_json_document(text: str) -> bool:

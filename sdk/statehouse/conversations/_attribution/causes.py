@@ -208,7 +208,7 @@ async def memory_line(
     if not read.version:
         return MemoryLine(read, text=Placeholder("<absent>"))
     scoped: Any = client.with_options(namespace=read.namespace)
-    text = await _text_of_version(scoped, read)
+    text = await text_of_version(scoped, read)
     line = MemoryLine(read, text=text)
     if not isinstance(text, Placeholder):
         new_in_answer = words_in(answer) - words_in(question)
@@ -229,7 +229,7 @@ async def memory_line(
     return replace(line, writer=writer, other_users=other_users)
 
 
-async def _text_of_version(client: AsyncStatehouse, read: Read) -> str:
+async def text_of_version(client: AsyncStatehouse, read: Read) -> str:
     """Return the value that was read as one line, or a `Placeholder` that says why it cannot."""
     if not read.commit_ts:
         return Placeholder.of("trimmed")

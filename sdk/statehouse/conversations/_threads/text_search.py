@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import json
 import re
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 from statehouse._shared.json_escapes import json_spellings
-from statehouse._shared.text_folding import fold
+from statehouse._shared.text_folding import fold, fold_character
 from statehouse._text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -46,6 +48,7 @@ _STEPS_PER_READ: Final = 200
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
+_ANCHORS_MAX: Final = 1000
 _TERM: Final = re.compile(r'"(?P<phrase>[^"]*)"|(?P<word>[^\s"]+)')
 _PLACEHOLDER: Final = re.compile(rf"<(?:{'|'.join(get_args(PlaceholderReason))})(?:: [^<>]*)?>")
 """Matches a `Placeholder` that has become a part of a longer text."""
@@ -88,12 +91,41 @@ class TextQuery:
 
     def excerpt(self, text: str) -> Excerpt:
         """Return the text around the first match, or nothing unless every term occurs."""
+        spelling, _ = self._matching_spelling(text)
+        return self._around_first_match(spelling) if spelling else ()
+
+    def closest_excerpt(self, text: str) -> tuple[Excerpt, bool]:
+        """Like `excerpt`, but return the part with the most terms, and whether it has them all.
+
+        In a long prompt, the first match of `allergic to nuts` is some unrelated "to". So the
+        candidates are the query as it was typed, or else each occurrence of its longest term.
+        """
+        spelling, folded = self._matching_spelling(text)
+        if not spelling:
+            return (), False
+        anchor = self._whole if self._whole in folded else max(self._terms, key=len)
+        best_count, best_start, best_end = 0, 0, 0
+        for match in islice(re.finditer(re.escape(anchor), folded), _ANCHORS_MAX):
+            start = max(match.start() - _EXCERPT_LEAD, 0)
+            end = match.end() + max(_EXCERPT_LEAD, len(self._whole))
+            count = sum(term in folded[start:end] for term in self._terms)
+            if count > best_count:
+                best_count, best_start, best_end = count, start, end
+            if count == len(self._terms):
+                break
+        if len(folded) != len(spelling):  # For example, `ß` is folded to `ss`.
+            ends = list(accumulate(map(len, map(fold_character, spelling))))
+            best_start, best_end = bisect_right(ends, best_start), bisect_right(ends, best_end)
+        return self._highlighted(spelling, best_start, best_end), best_count == len(self._terms)
+
+    def _matching_spelling(self, text: str) -> tuple[str, str]:
+        """Return a text as a reader sees it, and folded. Both are empty if it lacks a term."""
         # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
         for spelling in map(as_read, json_spellings(_PLACEHOLDER.sub(" … ", text))):
             folded = fold(spelling)
             if all(term in folded for term in self._terms):
-                return self._around_first_match(spelling)
-        return ()
+                return spelling, folded
+        return "", ""
 
     def _around_first_match(self, text: str) -> Excerpt:
         first_start, first_end = next(term_spans(self._terms, text))
@@ -256,7 +288,7 @@ class _Passage(NamedTuple):
 
     @classmethod
     def of_value(cls, identity: str, source: str, value: Any) -> _Passage:
-        return cls(identity, source, _text_of_value(value), is_partial=_has_placeholder(value))
+        return cls(identity, source, text_of_value(value), is_partial=_has_placeholder(value))
 
 
 class _Collector:
@@ -305,33 +337,33 @@ def _passages_of(step: Step) -> Iterator[_Passage]:
         yield _Passage.of_value(name, "state", value)
     for message in reversed(step.messages):
         is_unreadable = isinstance(message.text, Placeholder)
-        text = _text_of_message(message)
+        text = text_of_message(message)
         yield _Passage(message.id or step.id, message.role, text, is_partial=is_unreadable)
     for answer in reversed(step.answers):
         yield _Passage.of_value(step.id, "answer", answer)
 
 
-def _text_of_message(message: Message) -> str:
+def text_of_message(message: Message) -> str:
     """Return all that a message says. It adds only punctuation, which the node ignores."""
     lines = []
     if message.role == "tool" and message.name:
         lines.append(f"{message.name}:")
     lines += [message.reasoning, message.text, message.artifact]
     for call in message.tool_calls:
-        lines.append(f"{call.name}({_text_of_value(call.arguments)})")
+        lines.append(f"{call.name}({text_of_value(call.arguments)})")
     return "\n".join(lines)
 
 
-def _text_of_value(value: Any) -> str:
+def text_of_value(value: Any) -> str:
     """Return a value much like JSON, but with plain strings, so that a phrase can span lines."""
     match value:
         case str():
             return value
         case dict():
-            fields = [f"{name}: {_text_of_value(item)}" for name, item in value.items()]
+            fields = [f"{name}: {text_of_value(item)}" for name, item in value.items()]
             return "{" + ", ".join(fields) + "}"
         case list():
-            return "[" + ", ".join(map(_text_of_value, value)) + "]"
+            return "[" + ", ".join(map(text_of_value, value)) + "]"
     return json.dumps(value)
 
 

@@ -30,6 +30,7 @@ from statehouse.integrations.langgraph._format.requests import (
     size_of,
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
+from statehouse.models.events import ReplayEvent
 from statehouse.models.state import Model, StateResult
 
 if TYPE_CHECKING:
@@ -274,6 +275,71 @@ async def _read_remaining(source: Source, step: Step, limit: int | None, serde: 
     if step.commit_ts < reader.first_commit_ts:
         return StepRecord(problem=_REASONS["trimmed"])
     return await reader.record_of(step, limit, with_previous=False)
+
+
+class StepRecords:
+    """Reads the records of many steps of one thread, and each chain only once.
+
+    `read_step_record` reads a step's chain up to that step, which for a whole run is quadratic.
+    `commits` are the events of the thread's replay, by commit_ts and in order.
+    """
+
+    def __init__(self, source: Source, commits: Mapping[int, ReplayEvent]) -> None:
+        self._source = source
+        self._commits = commits
+        self._readers: dict[tuple[str, int], _ChainReader] = {}
+        self._newest: tuple[str, int] | None = None
+        """The chain that the thread has now, or "", and the latest commit."""
+        self._read_at: dict[int, tuple[str, int]] = {}
+        """For each commit with a record, its chain and the last commit that still had it whole."""
+        last_writes: dict[str, int] = {}
+        for commit_ts, event in reversed(list(commits.items())):
+            operations = [item for item in event.operations if item.key.startswith(REQUESTS)]
+            for item in operations:
+                if record_number(item.key) and not item.deleted:
+                    chain = chain_of(item.key)
+                    self._read_at[commit_ts] = chain, last_writes.setdefault(chain, commit_ts)
+            # A worker can add to a chain whose earlier records another one has deleted.
+            for item in operations:
+                if item.deleted:
+                    last_writes.pop(chain_of(item.key), None)
+
+    async def of(self, step: Step) -> StepRecord:
+        """Return the record of a step, with all its calls."""
+        event = self._commits.get(step.commit_ts)
+        if event is None:
+            return await self._remaining(step)
+        if step.commit_ts not in self._read_at:
+            return StepRecord()
+        if any(item.erased and item.key.startswith(REQUESTS) for item in event.operations):
+            return StepRecord(problem=_REASONS["erased"])
+        try:
+            reader = await self._reader(*self._read_at[step.commit_ts])
+        except TrimmedError:
+            return await self._remaining(step)
+        return await reader.record_of(step, None, with_previous=False)
+
+    async def _remaining(self, step: Step) -> StepRecord:
+        """Like `_read_remaining`, for a step whose commit was trimmed."""
+        if self._newest is None:
+            head_ts = (await self._source.client.head()).commit_ts
+            keys = await replace(self._source, commit_ts=head_ts).keys(
+                REQUESTS, limit=1, reverse=True
+            )
+            self._newest = chain_of(keys[0]) if keys else "", head_ts
+        chain, head_ts = self._newest
+        if not chain:
+            return StepRecord()
+        reader = await self._reader(chain, head_ts)
+        if step.commit_ts < reader.first_commit_ts:
+            return StepRecord(problem=_REASONS["trimmed"])
+        return await reader.record_of(step, None, with_previous=False)
+
+    async def _reader(self, chain: str, commit_ts: int) -> _ChainReader:
+        if (chain, commit_ts) not in self._readers:
+            source = replace(self._source, commit_ts=commit_ts)
+            self._readers[chain, commit_ts] = await _ChainReader.read(source, chain, None)
+        return self._readers[chain, commit_ts]
 
 
 @dataclass(slots=True)

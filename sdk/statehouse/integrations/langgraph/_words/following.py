@@ -1,0 +1,230 @@
+"""Follows words through a thread: where it had them, what removed them, and which calls got them.
+
+It reports what was stored, and names no culprit: a worker that never gets the chat may be meant to
+do without it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from statehouse._values.formatting import counted
+from statehouse.conversations._threads.text_search import text_of_value
+from statehouse.conversations.clients import for_both_clients
+from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Step
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._decoder.request_summary import has_answer
+from statehouse.integrations.langgraph._decoder.requests import (
+    RecordedCall,
+    StepRecords,
+)
+from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
+from statehouse.integrations.langgraph._words.matching import Matcher, unreadable_parts
+from statehouse.integrations.langgraph._words.model import (
+    Finding,
+    FollowedWords,
+    Passage,
+    node_of,
+)
+from statehouse.integrations.langgraph._words.state import StateFollower
+from statehouse.integrations.langgraph._words.steps import ThreadSteps, is_whole_run, read_steps
+from statehouse.models.state import At
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
+
+_END_CHARS: Final = 120
+_NOT_SEEN: Final = "No message, field or memory that could be read has these words."
+_NOT_REMOVED: Final = "No step was found that removed them from the state."
+_NOT_RECORDING: Final = (
+    "No model call of this run was recorded. To record them, pass record_requests=True to Python's"
+    " saver."
+)
+_WHOLE_RUNS: Final = (
+    'A run was stored as one step, as with durability="exit", so what each of its nodes wrote or'
+    " removed is unknown."
+)
+_WRITTEN_BY_HAND: Final = (
+    "No model call wrote this answer: it came from update_state. The calls are of an earlier one."
+)
+_REWORDING: Final = "Only these words were searched for: a rewording is not found."
+
+
+@for_both_clients
+async def follow_words(
+    client: AsyncStatehouse,
+    agent_id: str,
+    text: str,
+    at: At | None = None,
+    *,
+    step_id: str = "",
+    progress: Callable[[str], None] = lambda _: None,
+) -> FollowedWords:
+    """Follow words through a LangGraph thread, up to a point.
+
+    The calls are those from the input that led to the last answer, or to the step `step_id`.
+
+    Raises:
+        InvalidRequestError: The text has no words, or too many.
+        NotFoundError: There is no such thread at that point.
+        TrimmedError: Retention has removed the point.
+    """
+    matcher = Matcher(text)
+    progress("reading the thread's steps")
+    thread = await read_steps(client, agent_id, at, step_id)
+    state = StateFollower(thread, matcher)
+    await state.prepare()
+    calls = _CallFollower(thread, matcher, state)
+    findings: list[Finding] = []
+    for position, step in enumerate(thread.steps):
+        progress(f"searching step {position + 1:,} of {len(thread.steps):,}")
+        findings += await state.reads_of(step)
+        if position >= thread.turn_start:
+            findings += await calls.calls_of(step)
+        findings += await state.changes_of(step)
+        if step is thread.end:
+            findings.append(Finding(thread.end_kind, step, node_of(step), _start_of_result(step)))
+    notices = (
+        *_notices_of_absence(thread, findings, calls),
+        *_notices_of_gaps(thread, state, calls),
+        _REWORDING,
+    )
+    return FollowedWords(text, tuple(findings), notices)
+
+
+class _CallFollower:
+    """Searches the requests of steps, which it must be given in order.
+
+    Attributes:
+        recorded_steps: The steps so far that have recorded calls.
+        problems: How many records or requests cannot be read, by the sentence that says why.
+    """
+
+    def __init__(self, thread: ThreadSteps, matcher: Matcher, state: StateFollower) -> None:
+        self.recorded_steps: list[Step] = []
+        self.problems = Counter[str]()
+        self._records = StepRecords(thread.source, thread.commits)
+        self._commits = thread.commits
+        self._matcher = matcher
+        self._state = state
+        self._count = 0
+
+    async def calls_of(self, step: Step) -> list[Finding]:
+        """Return a finding for each call that a step made, or seems to have made."""
+        if step.status == "pending" or step.name in (INPUT, FORK, EARLIER):
+            return []
+        record = await self._records.of(step)
+        findings = [self._search(step, call) for call in record.calls]
+        if record.calls:
+            self.recorded_steps.append(step)
+        elif record.problem:
+            self.problems[f"the record cannot be read: {record.problem}"] += 1
+        # A trimmed commit does not show whether it had a record.
+        had_record = record.problem and step.commit_ts in self._commits
+        if not record.calls and (had_record or self._has_new_answer(step)):
+            findings.append(self._new_call(step, node_of(step)))
+        if any(finding.given == "yes" for finding in findings):
+            had_words, result = await self._in_result(step)
+            for index, finding in enumerate(findings):
+                if finding.given == "yes":
+                    findings[index] = replace(finding, result_had_words=had_words, result=result)
+        return findings
+
+    def _new_call(self, step: Step, node: str) -> Finding:
+        self._count += 1
+        return Finding("call", step, node, number=self._count, given="not recorded")
+
+    def _search(self, step: Step, call: RecordedCall) -> Finding:
+        finding = self._new_call(step, call.node)
+        try:
+            passage = self._matcher.in_request(call)
+        except LostValueError as error:
+            self.problems[str(error)] += 1
+            return finding
+        return replace(finding, given="yes" if passage else "no", passage=passage)
+
+    def _has_new_answer(self, step: Step) -> bool:
+        """Return whether a step wrote an assistant's message that no recorded call accounts for.
+
+        The caller of a subgraph repeats its messages. And one node may call the model, while a
+        later one turns its result into the answer.
+        """
+        if step.subgraphs or not has_answer(step):
+            return False
+        if any(other.name == CALLED_TASK for other in self.recorded_steps):
+            return False  # A message that a `@task` returns is shown with its `@entrypoint`.
+        answer = [item for item in step.messages if item.role == "assistant"][-1]
+        if not answer.text:
+            return True
+        results = (text_of_value(dict(other.updates)) for other in reversed(self.recorded_steps))
+        return not any(answer.text in result for result in results)
+
+    async def _in_result(self, step: Step) -> tuple[bool | None, Passage | None]:
+        """Return whether a step's result has the words, if that is known, and where."""
+        if step.status != "completed" or is_whole_run(step):
+            return None, None
+        passage = self._matcher.in_step(step)
+        # An agent sends its tool calls to its tools, possibly along with the whole state.
+        if passage is None and not any(message.tool_calls for message in step.messages):
+            passage = await self._state.in_other_writes(step)
+        if passage is None and unreadable_parts(step):
+            return None, None
+        return passage is not None, passage
+
+
+def _start_of_result(step: Step) -> Passage | None:
+    """Return the start of a step's error, of its answer, or else of the last thing it wrote."""
+    answers = [item.text for item in step.messages if item.role == "assistant" and item.text]
+    texts = [step.error] if step.error else answers or step.lines()
+    if not texts:
+        return None
+    text = " ".join(texts[-1].split())
+    return Passage("", ((text if len(text) <= _END_CHARS else text[:_END_CHARS] + "…", False),))
+
+
+def _notices_of_absence(
+    thread: ThreadSteps, findings: Sequence[Finding], calls: _CallFollower
+) -> Iterator[str]:
+    kinds = {finding.kind for finding in findings}
+    if "first seen" not in kinds:
+        yield _NOT_SEEN
+    elif kinds.isdisjoint({"removed", "not returned"}):
+        yield _NOT_REMOVED
+    if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":
+        yield _WRITTEN_BY_HAND
+    if not calls.recorded_steps and not calls.problems:
+        yield _NOT_RECORDING
+
+
+def _notices_of_gaps(
+    thread: ThreadSteps, state: StateFollower, calls: _CallFollower
+) -> Iterator[str]:
+    """Say what could not be searched."""
+    steps = thread.steps
+    if any(step.name == EARLIER or step.commit_ts not in thread.commits for step in steps):
+        yield (
+            "The thread's older history was trimmed, deleted or erased. What those steps read,"
+            " wrote and removed may be missing."
+        )
+    reasons = Counter(reason for step in steps for reason in unreadable_parts(step))
+    for reason, count in sorted(reasons.items()):
+        what = "binary or of an unsupported type" if reason == "unsupported" else reason
+        yield f"Not searched: values of {counted(count, 'step')} that are {what}."
+    if state.unread_memories:
+        count = len(state.unread_memories)
+        yield (
+            f"Not searched: {counted(count, 'version')} of memories that steps read. They were"
+            " erased or trimmed, or you may not read them."
+        )
+    if thread.unplaced_count:
+        subgraphs = counted(thread.unplaced_count, "subgraph")
+        yield f"Not searched: {subgraphs} whose calling step is not stored."
+    for problem, count in calls.problems.items():
+        yield f"Not searched in {counted(count, 'case')}, because {problem}."
+    for name in sorted(state.unread_fields):
+        yield f"Whether the field {name} kept them is unknown: its value cannot be read."
+    if any(map(is_whole_run, steps)):
+        yield _WHOLE_RUNS

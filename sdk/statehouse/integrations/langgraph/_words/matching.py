@@ -1,0 +1,170 @@
+"""Looks for the words in messages, values and requests, by the rule of the search of threads."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from statehouse.conversations._files import file_text, files_in, without_files
+from statehouse.conversations._formats.content import as_list
+from statehouse.conversations._threads.text_search import (
+    Excerpt,
+    TextQuery,
+    text_of_message,
+    text_of_value,
+)
+from statehouse.conversations.model import Message, Placeholder, Step
+from statehouse.integrations.langgraph._decoder.requests import RecordedCall, tool_name
+from statehouse.integrations.langgraph._decoder.serialization import message_of
+from statehouse.integrations.langgraph._format.requests import Part
+from statehouse.integrations.langgraph._words.model import Passage
+
+_ENCODING_FIELDS: Final = frozenset(
+    {"id", "tool_use_id", "call_id", "type", "index", "signature", "base64", "image_url"}
+    | {"mime_type", "media_type", "cache_control", "encrypted_content", "file_data", "input_audio"}
+)
+"""The fields of a content block that identify or encode it. A short word occurs in any image."""
+
+
+class Matcher:
+    """Matches each distinct text once, because every request repeats most of the one before.
+
+    Raises:
+        InvalidRequestError: The text has no words, or too many.
+    """
+
+    def __init__(self, text: str) -> None:
+        self._query = TextQuery(text)
+        self._excerpts: dict[str, tuple[Excerpt, bool]] = {}
+        self._pieces: dict[tuple[Part, ...], Passage | None] = {}
+
+    def in_text(self, place: str, text: str) -> Passage | None:
+        """Return the passage of a text that has the words, if it has them."""
+        if text not in self._excerpts:
+            self._excerpts[text] = self._query.closest_excerpt(text)
+        excerpt, has_all_words = self._excerpts[text]
+        return Passage(place, excerpt, is_scattered=not has_all_words) if excerpt else None
+
+    def in_value(self, place: str, value: Any) -> Passage | None:
+        """Search JSON-compatible data."""
+        return self.in_text(place, text_of_value(value))
+
+    def in_message(self, message: Message) -> Passage | None:
+        """Search a message, with its reasoning, its tool calls and its artifact."""
+        return self.in_text(_place_of(message), text_of_message(message))
+
+    def in_messages(self, messages: Iterable[Message]) -> Passage | None:
+        """Return the best passage of any of some messages."""
+        return best_of(map(self.in_message, messages))
+
+    def in_files(self, step: Step) -> dict[str, Passage | None]:
+        """Search each of a deep agent's files that a step wrote or deleted, by its place."""
+        return {
+            f"file {path}": self.in_text(f"file {path}", file_text(record))
+            for path, record in files_in(step.updates).items()
+        }
+
+    def in_fields(self, step: Step) -> dict[str, Passage | None]:
+        """Search what a step wrote to each other field of the state, by the field's name."""
+        return {
+            name: self.in_value(f"field {name}", value)
+            for name, value in without_files(step.updates).items()
+        }
+
+    def in_step(self, step: Step) -> Passage | None:
+        """Search all that a step produced, and the answers that a person gave it."""
+        return best_of(
+            [
+                *(self.in_value("answer to an interrupt", answer) for answer in step.answers),
+                self.in_messages(step.messages),
+                *self.in_fields(step).values(),
+                *self.in_files(step).values(),
+                *(self.in_value("interrupt", item.value) for item in step.interrupts),
+                self.in_text("error", step.error),
+            ]
+        )
+
+    def in_request(self, call: RecordedCall) -> Passage | None:
+        """Search a call's messages, tools and settings. Raises LostValueError if it cannot."""
+        if call.problem or not call.parts:
+            call.request()  # This raises the error that says why.
+        settings = call.parts[0]
+        passages = []
+        for piece in _pieces_of(call.parts):
+            if piece not in self._pieces:
+                self._pieces[piece] = self._in_piece(settings, piece)
+            passages.append(self._pieces[piece])
+        return best_of(passages)
+
+    def _in_piece(self, settings: Part, piece: tuple[Part, ...]) -> Passage | None:
+        """Decode a request that has only this piece, and search that."""
+        request = RecordedCall("", [settings, *piece]).request()
+        for tool in request.tools:
+            return self.in_value(f"definition of the tool {tool_name(tool)}", tool)
+        for fields in request.messages:
+            message = message_of(fields)
+            # The thread shows a document or a search result only by its type, but a model reads it.
+            blocks = "\n".join(_texts_in(as_list(fields["content"])))
+            return self.in_message(message) or self.in_text(_place_of(message), blocks)
+        return self.in_value("settings", request.settings)
+
+
+def best_of(passages: Iterable[Passage | None]) -> Passage | None:
+    """Return the first passage in which the words stand together, or else the first of all."""
+    return min(filter(None, passages), key=lambda passage: passage.is_scattered, default=None)
+
+
+def unreadable_parts(step: Step) -> set[str]:
+    """Return why parts of a step's result cannot be read, such as `encrypted`."""
+    texts = [message.text for message in step.messages]
+    values = [item.value for item in step.interrupts]
+    return reasons_in([texts, values, dict(step.updates), list(step.answers)])
+
+
+def reasons_in(value: Any) -> set[str]:
+    """Return the reason of each `Placeholder` in a value."""
+    reasons: set[str] = set()
+    pending = [value]
+    while pending:
+        match pending.pop():
+            case Placeholder() as placeholder:
+                reasons.add(placeholder.reason)
+            case list(items):
+                pending += items
+            case dict(named):
+                pending += named.values()
+    return reasons
+
+
+def _place_of(message: Message) -> str:
+    if message.role == "tool":
+        return "tool result"
+    return "message" if message.role == "unknown" else f"{message.role} message"
+
+
+def _pieces_of(parts: Sequence[Part]) -> list[tuple[Part, ...]]:
+    """Split a request into its messages, each with its blocks, and then its tools and settings."""
+    messages: list[tuple[Part, ...]] = []
+    others: list[tuple[Part, ...]] = []
+    for part in parts:
+        if part.kind == "message":
+            messages.append((part,))
+        elif part.kind == "block" and messages:
+            messages[-1] += (part,)
+        elif part.kind in ("tool", "settings"):
+            others.append((part,))
+    return messages + others
+
+
+def _texts_in(value: Any) -> Iterator[str]:
+    """Yield the texts in content blocks, without embedded binary data."""
+    match value:
+        case {"type": "base64"} | {"source_type": "base64"} | {"type": "image" | "media"}:
+            return
+        case str():
+            yield value
+        case list():
+            for item in value:
+                yield from _texts_in(item)
+        case dict():
+            for name, item in value.items():
+                if name not in _ENCODING_FIELDS:
+                    yield from _texts_in(item)

@@ -1,0 +1,581 @@
+"""`explain --text` follows words through graphs of several shapes, each with a planted loss.
+
+The provider's log is the truth about which calls were given the words.
+"""
+
+import html
+import json
+import operator
+import re
+from typing import Annotated, TypedDict
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.documents import Document
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage
+from langchain_core.tools import tool
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.func import entrypoint, task
+from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.types import Command, Send, interrupt
+from statehouse.cli import main
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._decoder.requests import _ChainReader
+from statehouse.integrations.langgraph._format import requests as request_format
+from statehouse.integrations.langgraph._words.rows import ROWS_MAX
+
+from tests.frameworks.langgraph_support import Model, graph_of
+from tests.frameworks.logging_provider import LoggingProvider
+from tests.frameworks.model_requests_support import (
+    RECORDS,
+    RULES,
+    bot,
+    config_of,
+    explain,
+    say,
+    scripted,
+    steps_of,
+)
+from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+from tests.helpers.shifted_cluster import ShiftedCluster
+
+ALLERGY = "I am allergic to peanuts."
+DINNER = (ALLERGY, "Which starter?", "Which dessert?")
+
+
+@pytest.fixture
+def saver(statehouse):
+    return StatehouseSaver(statehouse, record_requests=True)
+
+
+@pytest.fixture
+def server():
+    with LoggingProvider() as server:
+        yield server
+
+
+@pytest.fixture
+def follow(capsys):
+    def follow(words, *arguments):
+        capsys.readouterr()
+        assert main.run(["-o", "json", "explain", "t", "--text", words, *arguments]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    return follow
+
+
+def calls_in(followed):
+    return [finding for finding in followed["findings"] if finding["kind"] == "call"]
+
+
+def verdicts(followed):
+    return [(call["node"], call["given"], call["result_had_words"]) for call in calls_in(followed)]
+
+
+def changes(followed):
+    """Return the kind, the node and the place of each finding about the state."""
+    return [
+        (finding["kind"], finding["node"], finding["passage"]["place"])
+        for finding in followed["findings"]
+        if finding["kind"] in ("first seen", "seen again", "removed", "not returned")
+    ]
+
+
+def logged(server, words):
+    """Return whether each request that reached the provider had the words."""
+    return ["yes" if words in json.dumps(body) else "no" for _, _, body in server.requests]
+
+
+def given(followed):
+    return [call["given"] for call in calls_in(followed)]
+
+
+def chain(state, *nodes):
+    return StateGraph(state).add_sequence(nodes).add_edge(START, nodes[0].__name__)
+
+
+# -- A summarizing node
+
+
+class Summarized(MessagesState):
+    summary: str
+
+
+def summarizing_bot(saver, model, *, summary=None):
+    """It summarizes after its third answer. The model's summary lacks whatever was said."""
+
+    def answer(state):
+        prompt = SystemMessage(f"Summary: {state.get('summary', '')}")
+        return {"messages": [model.invoke([prompt, *state["messages"]])]}
+
+    def summarize(state):
+        text = model.invoke([*state["messages"], HumanMessage("Summarize.")]).text
+        removals = [RemoveMessage(id=message.id) for message in state["messages"][:-2]]
+        return {"summary": summary.pop(0) if summary else text, "messages": removals}
+
+    builder = chain(Summarized, answer).add_node(summarize)
+    builder.add_conditional_edges(
+        "answer", lambda state: "summarize" if len(state["messages"]) > 5 else END
+    )
+    return builder.compile(checkpointer=saver)
+
+
+def test_a_summary_lost_the_words_many_turns_ago(statehouse, saver, server, follow, capsys):
+    graph = summarizing_bot(saver, server.openai())
+    say(graph, ALLERGY, "Two")
+    server.requests.clear()
+    say(graph, "Three")
+    third_turn, at = logged(server, "peanuts"), statehouse.head().commit_ts
+    say(graph, *(f"Question {number}" for number in range(6)))
+    server.requests.clear()
+    say(graph, "Which dessert?")
+
+    followed = follow("Allergic to PEANUTS")
+    assert given(followed) == logged(server, "peanuts") == ["no"]
+    assert changes(followed) == [
+        ("first seen", "input", "user message"),
+        ("removed", "summarize", "user message"),
+    ]
+    assert followed["findings"][1]["commit_ts"] <= at
+    shown = explain(capsys, "t", "--text", "peanuts")
+    assert f"user message: {ALLERGY}" in shown
+    assert "not given [answer]" in shown
+    assert "a rewording is not found" in shown
+
+    earlier = follow("peanuts", "--at", str(at))
+    assert given(earlier) == third_turn
+    assert verdicts(earlier) == [("answer", "yes", False), ("summarize", "yes", False)]
+    kinds = [finding["kind"] for finding in earlier["findings"]]
+    assert kinds == ["first seen", "call", "answer", "call", "removed"]
+
+
+def test_the_second_summary_lost_what_the_first_had_kept(saver, follow):
+    graph = summarizing_bot(saver, scripted(), summary=["Avoids peanuts.", "Likes soup."])
+    say(graph, ALLERGY, *(f"Question {number}" for number in range(5)))
+    followed = follow("peanuts")
+    assert changes(followed)[1:] == [
+        ("removed", "summarize", "user message"),
+        ("removed", "summarize", "field summary"),
+    ]
+    assert [item["still_in"] for item in followed["findings"][1:3]] == [["field summary"], []]
+
+
+# -- Retrieval with a grader, and no messages
+
+
+class Retrieval(TypedDict):
+    question: str
+    documents: list
+    log: Annotated[list, operator.add]
+    generation: str
+
+
+PAGES = ["Shipping takes a week.", "Refunds are possible for 90 days.", "We wrap gifts."]
+
+
+def corrective_retrieval(saver, model):
+    def retrieve(state):
+        return {"documents": [Document(page) for page in PAGES], "log": [f"Found {PAGES[1]}"]}
+
+    def grade(state):
+        for document in state["documents"]:
+            model.invoke(f"Is this relevant to {state['question']} {document.page_content}")
+        return {"documents": state["documents"][::2], "log": ["Graded."]}
+
+    def generate(state):
+        pages = "\n".join(document.page_content for document in state["documents"])
+        answer = model.invoke(f"{pages}\n{state['question']}")
+        return {"generation": answer.text, "log": ["Answered."]}
+
+    return chain(Retrieval, retrieve, grade, generate).compile(checkpointer=saver)
+
+
+def test_a_grader_dropped_the_page(saver, server, follow):
+    corrective_retrieval(saver, server.openai()).invoke({"question": "Refund?"}, config_of())
+    followed = follow('"90 days"')
+    assert given(followed) == logged(server, "90 days") == ["no", "yes", "no", "no"]
+    assert verdicts(followed)[1] == ("grade", "yes", False)
+    # The log is written without the words too, but its reducer keeps them.
+    assert changes(followed) == [
+        ("first seen", "retrieve", "field documents"),
+        ("removed", "grade", "field documents"),
+    ]
+    (removal,) = [item for item in followed["findings"] if item["kind"] == "removed"]
+    assert removal["still_in"] == ["field log"]
+    assert (followed["findings"][-1]["kind"], followed["findings"][-1]["node"]) == (
+        "last step",
+        "generate",
+    )
+
+
+# -- A supervisor with workers
+
+
+@tool
+def book():
+    """Book the flight."""
+    return "Booked. Warning: the passport expires too soon."
+
+
+def supervised_team(saver, model):
+    worker = create_agent(model, [book])
+
+    def supervisor(state):
+        reply = model.invoke(state["messages"])
+        if len(state["messages"]) == 1:
+            return Command(goto="flights")
+        return Command(goto=END, update={"messages": [reply]})
+
+    def flights(state):
+        result = worker.invoke({"messages": ["use book"]})
+        return Command(goto="supervisor", update={"messages": result["messages"][-1:]})
+
+    builder = chain(MessagesState, supervisor).add_node(flights)
+    return builder.compile(checkpointer=saver)
+
+
+def test_a_worker_did_not_pass_on_a_tools_warning(saver, server, follow):
+    say(supervised_team(saver, server.anthropic()), "Book me a flight.")
+    followed = follow("passport expires")
+    assert given(followed) == logged(server, "passport expires")
+    assert verdicts(followed) == [
+        ("supervisor", "no", None),
+        ("flights > model", "no", None),
+        ("flights > model", "yes", False),
+        ("supervisor", "no", None),
+    ]
+    assert changes(followed) == [
+        ("first seen", "flights > tools", "tool result"),
+        ("not returned", "flights", "tool result"),
+    ]
+
+
+def test_a_run_that_is_one_step_still_has_all_its_calls(saver, server, follow):
+    graph = supervised_team(saver, server.openai())
+    say(graph, "Book me a flight.", durability="exit")
+    followed = follow("passport expires")
+    assert sorted(given(followed)) == sorted(logged(server, "passport expires"))
+    assert ("flights > model", "yes", None) in verdicts(followed)
+    assert any('durability="exit"' in notice for notice in followed["notices"])
+
+
+def test_the_call_of_an_agent_that_hands_over_is_listed(saver, server, follow):
+    model = server.openai()
+
+    def triage(state):
+        model.invoke(state["messages"])
+        return Command(graph=Command.PARENT, goto="expert")
+
+    def expert(state):
+        return {"messages": [model.invoke("Recommend a dessert.")]}
+
+    builder = StateGraph(MessagesState).add_node(expert).add_edge(START, "desk")
+    builder.add_node("desk", chain(MessagesState, triage).compile())
+    say(builder.compile(checkpointer=saver), ALLERGY)
+    followed = follow("peanuts")
+    assert given(followed) == logged(server, "peanuts") == ["yes", "no"]
+    assert [call["node"] for call in calls_in(followed)] == ["desk > triage", "expert"]
+
+
+# -- A brief that feeds parallel subgraphs
+
+
+class Research(MessagesState):
+    brief: str
+    notes: Annotated[list, operator.add]
+    report: str
+
+
+class Topic(TypedDict):
+    topic: str
+    notes: list
+
+
+def deep_research(saver, model):
+    def write_brief(state):
+        model.invoke(state["messages"])
+        return {"brief": "Compare laptops for travel."}
+
+    def plan(state):
+        model.invoke(state["brief"])
+        topics = ("Weight for travel", "Battery", "Screen")
+        return Command(goto=[Send("research", {"topic": topic}) for topic in topics])
+
+    def search(state):
+        return {"notes": [model.invoke(state["topic"]).text]}
+
+    def report(state):
+        return {"report": model.invoke([state["brief"], *state["notes"]]).text}
+
+    builder = chain(Research, write_brief, plan).add_node(report).add_edge("research", "report")
+    builder.add_node("research", chain(Topic, search).compile())
+    return builder.compile(checkpointer=saver)
+
+
+def test_the_brief_lost_the_budget(saver, server, follow, capsys):
+    say(deep_research(saver, server.openai()), "A laptop for travel, under 900 euros.")
+    followed = follow("900 euros")
+    assert given(followed) == logged(server, "900 euros")
+    assert verdicts(followed) == [
+        ("write_brief", "yes", False),
+        ("plan", "no", None),
+        *[("research > search", "no", None)] * 3,
+        ("report", "no", None),
+    ]
+    assert "No step was found that removed them from the state." in followed["notices"]
+    assert "calls 3 to 5" in explain(capsys, "t", "--text", "900 euros")
+
+    kept = follow("travel")
+    assert sorted(given(kept)) == sorted(logged(server, "travel"))
+    assert [call["result"]["place"] for call in calls_in(kept)[:2]] == ["field brief", "Send"]
+
+
+# -- Other shapes
+
+
+def test_the_functional_api(saver, server, follow):
+    model = server.openai()
+
+    @task
+    def shorten(text):
+        return model.invoke(text).text
+
+    @task
+    def reply(text):
+        return model.invoke(text)
+
+    @entrypoint(checkpointer=saver)
+    def workflow(text):
+        return reply(shorten(text).result()).result()
+
+    workflow.invoke(ALLERGY, config_of(), durability="sync")
+    followed = follow("peanuts")
+    assert given(followed) == logged(server, "peanuts") == ["yes", "no"]
+    assert changes(followed) == [("first seen", "input", "user message")]
+    assert verdicts(follow("Answer"))[1] == ("workflow > reply", "yes", True)
+
+
+def test_the_calls_before_an_interrupt_belong_to_the_answer(saver, server, follow):
+    model = server.openai()
+
+    def plan(state):
+        return {"summary": model.invoke(state["messages"]).text}
+
+    def approve(state):
+        interrupt("Go on?")
+
+    def answer(state):
+        return {"messages": [model.invoke(state["summary"])]}
+
+    graph = chain(Summarized, plan, approve, answer).compile(checkpointer=saver)
+    say(graph, ALLERGY)
+    graph.invoke(Command(resume="Yes, and no shrimp."), config_of())
+    assert given(follow("peanuts")) == logged(server, "peanuts") == ["yes", "no"]
+    assert changes(follow("shrimp")) == [("first seen", "approve", "answer to an interrupt")]
+
+
+def test_a_memory_that_was_read_and_not_passed_on(statehouse, saver, follow):
+    store, model = StatehouseStore(statehouse), scripted()
+    store.put(("diet",), "ada", {"text": ALLERGY})
+
+    def answer(state):
+        store.get(("diet",), "ada")
+        return {"messages": [model.invoke(state["messages"])]}
+
+    say(chain(MessagesState, answer).compile(checkpointer=saver, store=store), "Which dessert?")
+    store.put(("diet",), "ada", {"text": "Eats anything."})
+    followed = follow("peanuts")
+    assert changes(followed) == [("first seen", "answer", "memory diet/ada v1")]
+    assert given(followed) == ["no"]
+
+    assert main.run(["memory", "erase", "diet/ada", "--reason", "asked"]) == 0
+    followed = follow("peanuts")
+    assert (changes(followed), given(followed)) == ([], ["not recorded"])
+    notices = " ".join(followed["notices"])
+    assert "1 version of memories" in notices
+    assert "it was erased" in notices
+
+
+def test_prompts_tools_and_documents_count_as_given(saver, server, follow):
+    source = {"type": "text", "media_type": "text/plain", "data": "Refunds take 90 days."}
+    image = {"type": "base64", "media_type": "image/png", "data": "AAAAwoolAAAA"}
+    content = [{"type": "document", "source": source}, {"type": "image", "source": image}]
+    model = server.anthropic().bind_tools([book])
+    prompt = [SystemMessage("Größe " * 50 + "Be kind."), HumanMessage(content)]
+    say(graph_of(lambda _: {"messages": [model.invoke(prompt)]}, checkpointer=saver), "Hello")
+
+    for words in ("Be kind", "90 days", "Book the flight"):
+        (call,) = calls_in(follow(words))
+        assert [call["given"]] == logged(server, words) == ["yes"]
+        assert words in call["passage"]["text"]
+    assert given(follow("wool")) == ["no"]
+
+
+def test_words_that_are_far_apart_are_shown_as_such(saver, capsys):
+    prompt = f"Talk to guests. Some are allergic.\n{RULES}\nWe sell peanuts."
+    say(bot(saver, prompt=lambda: prompt), "Hello")
+    assert "elsewhere in this text" in explain(capsys, "t", "--text", "allergic to peanuts")
+    assert "not given" in explain(capsys, "t", "--text", '"allergic to peanuts"')
+    say(bot(saver, prompt=lambda: prompt), ALLERGY)
+    shown = explain(capsys, "t", "--text", "allergic to peanuts")
+    assert "elsewhere in this text" not in shown
+
+
+def test_a_failed_run_is_followed_to_its_failure(saver, server, follow):
+    say(bot(saver, server.openai()), ALLERGY)
+    server.requests.clear()
+    with pytest.raises(Exception, match="too long"):
+        say(bot(saver, server.openai("broken")), "Which dessert?")
+    followed = follow("peanuts")
+    assert given(followed) == logged(server, "peanuts")
+    assert verdicts(followed) == [("node", "yes", None)]
+    assert followed["findings"][-1]["kind"] == "failed"
+
+
+def test_a_regenerated_answer_has_only_its_own_calls(saver, follow):
+    say(bot(saver), *DINNER)
+    forgetful = bot(saver, keep=1)
+    before = next(state for state in forgetful.get_state_history(config_of()) if state.next)
+    forgetful.invoke(None, before.config)
+    assert given(follow("peanuts")) == ["no"]
+
+
+def test_a_persons_answer_is_not_attributed_to_a_call(saver, capsys):
+    graph = bot(saver)
+    say(graph, ALLERGY)
+    graph.update_state(config_of(), {"messages": [AIMessage("Take the tart.")]})
+    assert "No model call wrote this answer" in explain(capsys, "t", "--text", "peanuts")
+
+
+# -- What cannot be read
+
+
+def test_without_recording_the_state_is_still_followed(statehouse, follow):
+    say(summarizing_bot(StatehouseSaver(statehouse), scripted()), *DINNER, "And to drink?")
+    followed = follow("peanuts")
+    assert [kind for kind, _, _ in changes(followed)] == ["first seen", "removed"]
+    assert given(followed) == ["not recorded"]
+    assert "record_requests=True" in " ".join(followed["notices"])
+
+
+class Reversal:
+    def encrypt(self, plaintext):
+        return "reversal", plaintext[::-1]
+
+    def decrypt(self, _, ciphertext):
+        return ciphertext[::-1]
+
+
+def test_encrypted_steps_are_not_said_to_lack_the_words(statehouse, follow):
+    saver = StatehouseSaver(statehouse, record_requests=True, serde=EncryptedSerializer(Reversal()))
+    say(bot(saver), *DINNER)
+    followed = follow("peanuts")
+    assert (changes(followed), given(followed)) == ([], ["not recorded"])
+    notices = " ".join(followed["notices"])
+    assert "that are encrypted" in notices
+    assert "the record cannot be read: it is encrypted" in notices
+
+
+@pytest.mark.slow
+def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch):
+    with ShiftedCluster(1) as cluster, cluster.client() as client:
+        say(bot(StatehouseSaver(client, record_requests=True), keep=3), *DINNER)
+        cluster.trim(client)
+        monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
+        monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
+        followed = follow("peanuts")
+    assert [(kind, place) for kind, _, place in changes(followed)] == [
+        ("first seen", "user message")
+    ]
+    assert given(followed) == ["no"]
+    assert "older history was trimmed" in " ".join(followed["notices"])
+
+
+def test_it_needs_words_and_a_thread(statehouse, saver, capsys):
+    say(bot(saver), "Hello")
+    statehouse.put("shop", "limit", 100)
+    assert "needs a LangGraph thread" in explain(capsys, "shop", "limit", "--text", "a", code=1)
+    assert "cannot be combined" in explain(capsys, "t", "--text", "a", "--request", code=2)
+    assert main.run(["explain", "t", "--text", " "]) != 0
+    assert "a search needs 1 to" in capsys.readouterr().err
+
+
+# -- Long runs
+
+
+def test_a_long_run_fits_a_screen_and_each_record_is_read_once(
+    statehouse, saver, follow, capsys, monkeypatch
+):
+    monkeypatch.setattr(request_format, "_CHAIN_CHARS_MIN", 3000)
+    requests = []
+    model = Model(reply=lambda messages: requests.append(messages) or AIMessage("Go on."))
+
+    def work(state):
+        return {"messages": [model.invoke([RULES, *state["messages"][-20:]])]}
+
+    def check(state):
+        model.invoke("Is it done?")
+        return Command(goto="work" if len(state["messages"]) <= 30 else END)
+
+    graph = chain(MessagesState, work, check).compile(checkpointer=saver)
+    graph.invoke({"messages": [ALLERGY]}, config_of() | {"recursion_limit": 100})
+    written = [
+        operation.key
+        for event in statehouse.replay("t", prefix=RECORDS)
+        for operation in event.operations
+        if request_format.record_number(operation.key) and not operation.deleted
+    ]
+    assert len(set(map(request_format.chain_of, written))) > 2
+
+    read, add = [], _ChainReader._add
+    monkeypatch.setattr(
+        _ChainReader, "_add", lambda self, row: read.append(row.key) or add(self, row)
+    )
+    truth = ["yes" if "peanuts" in str(messages) else "no" for messages in requests]
+    assert given(follow("peanuts")) == truth
+    assert sorted(read) == sorted(written)
+
+    assert main.run(["explain", "t", "--text", "peanuts"]) == 0
+    shown = capsys.readouterr().out
+    assert len(shown.splitlines()) <= ROWS_MAX
+    assert "20 of the calls 1 to 39" in shown
+    assert "10 of the calls 41 to 59" in shown
+    assert explain(capsys, "t", "--text", "peanuts", "--full").count("given [") == len(truth)
+
+
+# -- The console
+
+
+@pytest.fixture(scope="module")
+def browser(statehouse_server):
+    with running_console(statehouse_server.url, "--read-only") as address:
+        yield Browser(address)
+
+
+def find_ignored(browser, statehouse, words):
+    """Open the thread, and press the button."""
+    page = get(browser, f"/agent?id=t&ns={statehouse.namespace}")
+    address = re.findall(r'action="([^"]*)"', page.partition("Find ignored words")[0])[-1]
+    response = submit(browser, html.unescape(address), text=words)
+    assert response.status == 200, response.text
+    return response.text.partition('class="followed"')[2].partition("</section>")[0]
+
+
+def test_the_console_follows_words_and_each_line_opens_its_step(statehouse, saver, server, browser):
+    say(supervised_team(saver, server.openai()), "Book me a <b>flight</b>.")
+    followed = find_ignored(browser, statehouse, "passport expires")
+    shown = text_of(followed)
+    assert "first seen flights > tools tool result: book: Booked. Warning: the passport" in shown
+    assert "given flights > model call 3; the step's result did not have them" in shown
+    tools = next(step for step in steps_of(statehouse) if step.name == "tools")
+    assert f'class="event" data-at="{tools.commit_ts}" data-step="{tools.id}"' in get(
+        browser, link_in(followed, "first seen")
+    )
+    assert "<b>flight" not in find_ignored(browser, statehouse, "<b>flight").replace(
+        "<b>flights", ""
+    )
+
+
+def test_the_console_offers_it_for_a_graph_without_messages(statehouse, saver, browser):
+    corrective_retrieval(saver, scripted()).invoke({"question": "Refund?"}, config_of())
+    assert "removed grade" in text_of(find_ignored(browser, statehouse, '"90 days"'))
