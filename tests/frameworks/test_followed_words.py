@@ -396,6 +396,36 @@ def test_a_memory_that_was_read_and_not_passed_on(statehouse, saver, follow):
     assert "it was erased" in notices
 
 
+def test_a_read_in_a_subgraph_is_reported_once(statehouse, saver, follow):
+    store = StatehouseStore(statehouse)
+    store.put(("diet",), "ada", {"text": ALLERGY})
+
+    def recall(state):
+        store.get(("diet",), "ada")
+
+    say(graph_of(chain(MessagesState, recall).compile(), checkpointer=saver, store=store), "Hi")
+    assert changes(follow("peanuts")) == [("first seen", "node > recall", "memory diet/ada v1")]
+
+
+def test_a_subgraph_that_keeps_its_state_loses_the_words_in_a_later_call(saver, follow):
+    summaries = ["Avoids peanuts.", "Likes soup."]
+
+    def note(state):
+        return {"summary": summaries.pop(0)}
+
+    inner = chain(Summarized, note).compile(checkpointer=True)
+    say(graph_of(inner, checkpointer=saver), "One", "Two")
+    assert changes(follow("peanuts"))[-1] == ("removed", "node > note", "field summary")
+
+
+def test_a_fork_has_the_calls_of_its_parent(statehouse, saver, follow):
+    say(bot(saver, keep=3), *DINNER, thread="parent")
+    statehouse.fork("parent", "t")
+    followed = follow("peanuts")
+    assert (changes(followed)[0][0], given(followed)) == ("first seen", ["no"])
+    assert "trimmed" not in " ".join(followed["notices"])
+
+
 def test_prompts_tools_and_documents_count_as_given(saver, server, follow):
     source = {"type": "text", "media_type": "text/plain", "data": "Refunds take 90 days."}
     image = {"type": "base64", "media_type": "image/png", "data": "AAAAwoolAAAA"}
@@ -494,7 +524,8 @@ def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch):
 def test_it_needs_words_and_a_thread(statehouse, saver, capsys):
     say(bot(saver), "Hello")
     statehouse.put("shop", "limit", 100)
-    assert "needs a LangGraph thread" in explain(capsys, "shop", "limit", "--text", "a", code=1)
+    assert "has no conversation" in explain(capsys, "shop", "--text", "a", code=1)
+    assert "cannot be combined" in explain(capsys, "shop", "limit", "--text", "a", code=2)
     assert "cannot be combined" in explain(capsys, "t", "--text", "a", "--request", code=2)
     assert main.run(["explain", "t", "--text", " "]) != 0
     assert "a search needs 1 to" in capsys.readouterr().err

@@ -7,8 +7,7 @@ import click
 
 from statehouse._values.formatting import escape, one_line
 from statehouse.cli import output
-from statehouse.cli.settings import Settings
-from statehouse.conversations.model import Conversation
+from statehouse.cli.settings import Point, Settings
 from statehouse.integrations.langgraph._words.following import follow_words
 from statehouse.integrations.langgraph._words.model import Passage
 from statehouse.integrations.langgraph._words.rows import SCATTERED, Row, rows_of
@@ -16,10 +15,12 @@ from statehouse.integrations.langgraph._words.rows import SCATTERED, Row, rows_o
 _LABEL_WIDTH: Final = 14
 
 
-def print_followed_words(settings: Settings, page: Conversation, text: str, *, full: bool) -> None:
-    """Follow words up to the end of a page of a LangGraph thread, and print their way."""
+def print_followed_words(
+    settings: Settings, agent: str, text: str, at: Point | None, *, full: bool
+) -> None:
+    """Follow words through a LangGraph thread, and print their way."""
     with output.live_line() as show:
-        followed = follow_words(settings.client, page.agent_id, text, page.commit_ts, progress=show)
+        followed = follow_words(settings.client, agent, text, at, progress=show)
     if settings.json:
         output.json_document(followed)
         return

@@ -20,6 +20,7 @@ from statehouse.integrations.langgraph._decoder.request_summary import has_answe
 from statehouse.integrations.langgraph._decoder.requests import (
     RecordedCall,
     StepRecords,
+    has_records,
 )
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._words.matching import Matcher, unreadable_parts
@@ -39,13 +40,11 @@ if TYPE_CHECKING:
 _END_CHARS: Final = 120
 _NOT_SEEN: Final = "No message, field or memory that could be read has these words."
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
-_NOT_RECORDING: Final = (
-    "No model call of this run was recorded. To record them, pass record_requests=True to Python's"
-    " saver."
-)
+_NO_CALLS: Final = "This run has no recorded model call."
+_NOT_RECORDING: Final = f"{_NO_CALLS} To record them, pass record_requests=True to Python's saver."
 _WHOLE_RUNS: Final = (
-    'A run was stored as one step, as with durability="exit", so what each of its nodes wrote or'
-    " removed is unknown."
+    'Several nodes are stored as one step, as with durability="exit" or after a prune. What each'
+    " wrote or removed is unknown, and the calls of their subgraphs may be out of order."
 )
 _WRITTEN_BY_HAND: Final = (
     "No model call wrote this answer: it came from update_state. The calls are of an earlier one."
@@ -68,7 +67,7 @@ async def follow_words(
     The calls are those from the input that led to the last answer, or to the step `step_id`.
 
     Raises:
-        InvalidRequestError: The text has no words, or too many.
+        InvalidRequestError: The text has no words or too many, or the thread is not LangGraph's.
         NotFoundError: There is no such thread at that point.
         TrimmedError: Retention has removed the point.
     """
@@ -87,12 +86,12 @@ async def follow_words(
         findings += await state.changes_of(step)
         if step is thread.end:
             findings.append(Finding(thread.end_kind, step, node_of(step), _start_of_result(step)))
-    notices = (
-        *_notices_of_absence(thread, findings, calls),
-        *_notices_of_gaps(thread, state, calls),
-        _REWORDING,
-    )
-    return FollowedWords(text, tuple(findings), notices)
+    notices = list(_notices_of_absence(thread, findings))
+    if not calls.recorded_steps and not calls.problems:
+        may_record = thread.has_lost_history or await has_records(client, agent_id)
+        notices.append(_NO_CALLS if may_record else _NOT_RECORDING)
+    notices += _notices_of_gaps(thread, state, calls)
+    return FollowedWords(text, tuple(findings), (*notices, _REWORDING))
 
 
 class _CallFollower:
@@ -176,18 +175,16 @@ class _CallFollower:
 
 
 def _start_of_result(step: Step) -> Passage | None:
-    """Return the start of a step's error, of its answer, or else of the last thing it wrote."""
+    """Return the start of a step's error, of its answer, or else of the longest thing it wrote."""
     answers = [item.text for item in step.messages if item.role == "assistant" and item.text]
-    texts = [step.error] if step.error else answers or step.lines()
+    texts = [step.error] if step.error else answers or sorted(step.lines(None), key=len)
     if not texts:
         return None
     text = " ".join(texts[-1].split())
     return Passage("", ((text if len(text) <= _END_CHARS else text[:_END_CHARS] + "…", False),))
 
 
-def _notices_of_absence(
-    thread: ThreadSteps, findings: Sequence[Finding], calls: _CallFollower
-) -> Iterator[str]:
+def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Iterator[str]:
     kinds = {finding.kind for finding in findings}
     if "first seen" not in kinds:
         yield _NOT_SEEN
@@ -195,8 +192,6 @@ def _notices_of_absence(
         yield _NOT_REMOVED
     if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":
         yield _WRITTEN_BY_HAND
-    if not calls.recorded_steps and not calls.problems:
-        yield _NOT_RECORDING
 
 
 def _notices_of_gaps(
@@ -204,7 +199,7 @@ def _notices_of_gaps(
 ) -> Iterator[str]:
     """Say what could not be searched."""
     steps = thread.steps
-    if any(step.name == EARLIER or step.commit_ts not in thread.commits for step in steps):
+    if thread.has_lost_history:
         yield (
             "The thread's older history was trimmed, deleted or erased. What those steps read,"
             " wrote and removed may be missing."

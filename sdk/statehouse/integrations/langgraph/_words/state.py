@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from statehouse.conversations._attribution.causes import text_of_version
 from statehouse.conversations.model import INPUT, Placeholder, Step
@@ -128,18 +128,26 @@ class StateFollower:
     async def reads_of(self, step: Step) -> list[Finding]:
         """Report a memory with the words that a step read, unless the state had them anyway."""
         sharing = self._steps_by_commit[step.commit_ts]
-        commit = self._thread.commits.get(step.commit_ts)
-        if commit is None or not sharing or step is not sharing[0] or self._has_words(step.path):
+        if not sharing or step is not sharing[0] or self._has_words(step.path):
             return []
-        passage = best_of(
-            [await self._in_memory(read) for read in commit.reads or () if read.observed]
-        )
+        # A read is recorded with its own step, and again with each step that waits for that.
+        reads = dict.fromkeys(self._memories_read(step))
+        for subgraph in step.subgraphs:
+            for inner in subgraph.steps:
+                for read in self._memories_read(inner):
+                    reads.pop(read, None)
+        passage = best_of([await self._in_memory(read) for read in reads])
         if passage is None:
             return []
         # Parallel tasks can share a commit, which does not say which of them made a read.
         readers = [other for other in sharing if other.name != INPUT] or sharing
         nodes = " or ".join(dict.fromkeys(map(node_of, readers)))
         return [Finding(self._sighting(), readers[0], nodes, passage)]
+
+    def _memories_read(self, step: Step) -> list[Read]:
+        commit = self._thread.commits.get(step.commit_ts)
+        reads = commit.reads if commit else None
+        return [read for read in reads or () if read.observed]
 
     async def _in_memory(self, read: Read) -> Passage | None:
         version = read.namespace, read.agent_id, read.key, read.version
@@ -160,7 +168,7 @@ class StateFollower:
         passage = self._matcher.in_step(step)
         # A step that passes on what its subgraph had brings nothing new.
         ended = step.subgraphs if step.status == "completed" else ()
-        returned = [self._graphs.pop(subgraph.path, _Holders()) for subgraph in ended]
+        returned = [self._end_call(subgraph.path) for subgraph in ended]
         if passage and not self._has_words(step.path) and not any(returned):
             findings.append(Finding(self._sighting(), step, node_of(step), passage))
         removed = self._apply(step)
@@ -173,6 +181,14 @@ class StateFollower:
         for kind, lost in losses:
             findings.append(Finding(kind, step, node_of(step), lost, await self._places(step)))
         return findings
+
+    def _end_call(self, path: str) -> _Holders:
+        """Return what had the words at the end of a call of a subgraph."""
+        holders = self._graphs.pop(path, _Holders())
+        # The path of a subgraph that keeps its state between calls has no task's id.
+        if ":" not in path:
+            self._graphs[path] = replace(holders, produced=None)
+        return holders
 
     def _apply(self, step: Step) -> list[Passage]:
         """Note what has the words after a step, and return the passages that it removed."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import list_paths, read
 from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Conversation, Step
-from statehouse.errors import NotFoundError, TrimmedError
+from statehouse.errors import InvalidRequestError, NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.requests import (
     ANSWER_LOOKBACK_STEPS,
     answering_step,
@@ -47,12 +47,23 @@ class ThreadSteps:
     end_kind: Kind
     turn_start: int
 
+    @property
+    def has_lost_history(self) -> bool:
+        """Whether retention, a deletion or an erasure has taken some of the steps or commits."""
+        return any(
+            step.name == EARLIER or step.commit_ts not in self.commits for step in self.steps
+        )
+
 
 async def read_steps(
     client: AsyncStatehouse, agent_id: str, at: At | None, step_id: str
 ) -> ThreadSteps:
     """Read a thread. It ends with the step `step_id` if there is one, or else with its answer."""
     page = await read(client, agent_id, at)
+    if page.framework != "langgraph":
+        raise InvalidRequestError(
+            f"words can be followed only in a LangGraph thread, and {agent_id!r} is not that"
+        )
     source = Source(client, agent_id, page.commit_ts)
     page, unplaced_count = await _with_all_subgraphs(source, page)
     events = client.replay(agent_id, None, page.commit_ts, with_reads=True, preview_bytes=0)
