@@ -2,6 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from typing import Annotated, TypedDict
 
 import pytest
@@ -11,12 +12,16 @@ from langchain.agents.middleware import (
     ContextEditingMiddleware,
     SummarizationMiddleware,
 )
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.graph.message import add_messages
+from langgraph.graph.message import REMOVE_ALL_MESSAGES, add_messages
+from langgraph.types import Send
 from statehouse.cli import main
 from statehouse.integrations.langgraph import StatehouseSaver, read_requests
+from statehouse.integrations.langgraph._decoder import removals
+from statehouse.integrations.langgraph._runtime import request_parts
 
 from statehouse import provenance
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -30,6 +35,7 @@ from tests.frameworks.model_requests_support import (
     scripted,
 )
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.shifted_cluster import ShiftedCluster
 from tests.helpers.waiting import eventually
 
 ALLERGY = "I am allergic to peanuts."
@@ -122,8 +128,8 @@ def test_a_deploy_changes_the_prompt_the_tools_and_the_settings(saver, server, c
         say(create_agent(model, [tool], system_prompt=prompt, checkpointer=saver), "Returns?")
     for shown in (explain(capsys, "t"), text_of(page())):
         assert (
-            "prompt line 21 is the first that differs was: Returns are accepted within 30 days."
-            " now: Returns are accepted within 14 days."
+            "prompt line 21 was: Returns are accepted within 30 days."
+            " line 21 now: Returns are accepted within 14 days."
             " tools added new_tool tools removed old_tool"
             " settings temperature was 0.0, now 0.9"
         ) in shown
@@ -146,7 +152,7 @@ def test_messages_in_another_form_were_sent(saver, capsys, rebuild):
         return {"messages": [scripted().invoke(rebuild(state["messages"]))]}
 
     say(graph_of(answer, checkpointer=saver), "yes", "yes")
-    assert "sent every message that the graph's state had then" in explain(capsys, "t")
+    assert "given every message that the graph's state had then" in explain(capsys, "t")
 
 
 def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, capsys):
@@ -158,6 +164,18 @@ def test_a_history_that_is_pasted_into_the_prompt_is_not_called_unsent(saver, ca
     printed = explain(capsys, "t")
     assert "quoted user: no" in printed
     assert (printed.count("not sent"), f"not sent user: {ALLERGY}" in printed) == (1, True)
+
+
+@pytest.mark.parametrize("paste", ["\n".join, json.dumps], ids=["lines", "json"])
+def test_a_few_quotations_are_found_among_hundreds_of_messages(saver, capsys, paste):
+    texts = [f'Hello,\nis "crème" in the dish number {number}?' for number in range(200)]
+
+    def answer(_):
+        return {"messages": [scripted().invoke(paste(texts[100:103]))]}
+
+    graph_of(answer, checkpointer=saver).invoke({"messages": texts}, config_of())
+    printed = explain(capsys, "t")
+    assert (printed.count("quoted user:"), "not sent and 193 more" in printed) == (3, True)
 
 
 @pytest.mark.parametrize(
@@ -220,6 +238,266 @@ def test_a_message_that_an_earlier_step_removed(saver, capsys, page):
         assert f"removed user: {ALLERGY}" in shown
 
 
+def summarizing_bot(saver, *, at_count, pinned_count=0):
+    """Once the state has `at_count` messages, it keeps the pinned first ones and the last one."""
+
+    def shorten(state):
+        old = state["messages"][pinned_count:-1] if len(state["messages"]) == at_count else []
+        is_due = any(message.text == ALLERGY for message in old)
+        return {"messages": [RemoveMessage(message.id) for message in old if is_due]}
+
+    def answer(state):
+        return {"messages": [FakeListChatModel(responses=["Yes."]).invoke(state["messages"])]}
+
+    builder = StateGraph(MessagesState).add_sequence([shorten, answer])
+    return builder.add_edge(START, "shorten").compile(checkpointer=saver)
+
+
+def questions(total):
+    return [f"Question {number}" for number in range(total)]
+
+
+@pytest.mark.parametrize(
+    ("durability", "later_count"), [("async", 0), ("async", 11), ("exit", 0), ("exit", 17)]
+)
+def test_removed_messages_are_listed_and_counted_however_long_ago(
+    saver, capsys, page, durability, later_count
+):
+    graph = summarizing_bot(saver, at_count=13, pinned_count=2)
+    say(graph, "Hello", ALLERGY, *questions(5 + later_count), durability=durability)
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert f"removed user: {ALLERGY} removed user: Question 0" in shown
+        assert "removed user: Question 2 removed and 6 more (these earlier messages had" in shown
+        assert "removed user: Hello" not in shown
+    summary = explain(capsys, "t", "--full").partition("given to")[2]
+    assert summary.count("removed assistant: Yes.") == 5
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_the_middle_of_a_long_thread_is_compared_by_its_ends(
+    saver, capsys, monkeypatch, is_removed
+):
+    monkeypatch.setattr(removals, "_FIRST_CHECKPOINTS", 4)
+    monkeypatch.setattr(removals, "_LAST_CHECKPOINTS", 3)
+    say(summarizing_bot(saver, at_count=5 if is_removed else 0), ALLERGY, *questions(8))
+    printed = explain(capsys, "t")
+    listed = f"removed user: {ALLERGY} removed assistant: Yes. removed and perhaps more"
+    assert (listed in printed, "removed" in printed) == (is_removed, is_removed)
+
+
+def test_a_conversation_that_is_sent_again_with_new_ids_was_not_removed(saver, capsys):
+    graph, history = bot(saver), []
+    for text in DINNER:
+        messages = [RemoveMessage(REMOVE_ALL_MESSAGES), *history, text]
+        state = graph.invoke({"messages": messages}, config_of())
+        history = [(message.type, message.text) for message in state["messages"]]
+    assert "removed" not in explain(capsys, "t").partition("given to")[2]
+
+
+def test_a_question_of_an_abandoned_branch_was_not_removed(saver, capsys):
+    graph = bot(saver)
+    say(graph, "Hello")
+    branch_point = graph.get_state(config_of()).config
+    say(graph, ALLERGY)
+    graph.invoke({"messages": ["Which starter?"]}, branch_point)
+    say(graph, *questions(7))
+    assert "removed" not in explain(capsys, "t")
+
+
+@pytest.mark.slow
+def test_a_removal_in_an_earlier_turn_is_shown_after_retention(capsys, monkeypatch):
+    with ShiftedCluster(1) as cluster, cluster.client() as client:
+        monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
+        monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
+        graph = summarizing_bot(StatehouseSaver(client, record_requests=True), at_count=17)
+        say(graph, ALLERGY, *questions(6))
+        cluster.trim(client)
+        say(graph, *questions(9))
+        printed = explain(capsys, "t")
+    assert f"removed user: {ALLERGY}" in printed
+    assert "<trimmed" not in printed.partition("given to")[2]
+
+
+def test_explain_prints_the_input_tokens_that_the_provider_counted(saver, capsys):
+    usage = {"input_tokens": 1086, "output_tokens": 5, "total_tokens": 1091}
+    say(bot(saver, Model(reply=lambda _: AIMessage("Yes.", usage_metadata=usage))), "Hello")
+    assert "counted 1,086 input tokens for this answer" in explain(capsys, "t")
+    say(bot(saver), "Again")
+    assert "input tokens" not in explain(capsys, "t")
+
+
+def photo(name, text="Is this crack covered?"):
+    image = {"type": "image", "base64": name, "mime_type": "image/png"}
+    return [{"type": "text", "text": text}, image] if text else [image]
+
+
+def only_text(messages):
+    return [message.model_copy(update={"content": message.text}) for message in messages]
+
+
+THOUGHT = [{"type": "thinking", "thinking": "Check it."}, {"type": "text", "text": "One moment."}]
+REDACTED = [{"type": "redacted_thinking", "data": "x"}, THOUGHT[1]]
+
+
+@pytest.mark.parametrize(
+    ("message", "prepare", "expected"),
+    [
+        (HumanMessage(photo("AAAA")), list, "given every message"),
+        (HumanMessage(photo("AAAA")), lambda _: [HumanMessage(photo("AAAA"))], "given every"),
+        (HumanMessage(photo("AAAA")), lambda _: [HumanMessage(photo("BBBB"))], "another image)"),
+        (HumanMessage(photo("AAAA")), only_text, "to user: Is this crack covered? (without its im"),
+        (
+            HumanMessage(photo("AAAA")),
+            lambda messages: f"Answer this: {messages[0].text}",
+            "quoted user: Is this crack covered? [image] (without its image)",
+        ),
+        (
+            HumanMessage(photo("AAAA", text="")),
+            lambda _: [HumanMessage(photo("AAAA", text="Describe it."))],
+            "quoted user: [image] (the request",
+        ),
+        (AIMessage(THOUGHT), lambda _: [AIMessage(THOUGHT)], "given every message"),
+        (AIMessage(THOUGHT), only_text, "to assistant: One moment. (without its reasoning)"),
+        (AIMessage(REDACTED), only_text, "to assistant: One moment. (without its reasoning)"),
+    ],
+    ids=[
+        "same object",
+        "same photo",
+        "other photo",
+        "dropped photo",
+        "pasted text",
+        "photo in a template",
+        "same thought",
+        "lost thought",
+        "lost redacted thought",
+    ],
+)
+def test_text_images_and_reasoning_are_compared_apart(saver, capsys, message, prepare, expected):
+    def answer(state):
+        return {"messages": [scripted().invoke(prepare(state["messages"]))]}
+
+    say(graph_of(answer, checkpointer=saver), message)
+    printed = explain(capsys, "t")
+    assert expected in printed
+    assert "not sent" not in printed
+    assert ("given every" in printed) == expected.startswith("given")
+
+
+class QuietModel(FakeListChatModel):
+    """Like the classes of Ollama and Groq, it reports its settings only in its metadata."""
+
+    temperature: float
+    max_tokens: int = 50
+
+    @property
+    def _identifying_params(self):
+        return {}
+
+
+def test_langchains_standard_settings_are_compared(saver, statehouse, capsys):
+    for temperature in (0.1, 0.9):
+        say(bot(saver, QuietModel(responses=["Yes."], temperature=temperature)), "Hello")
+    assert "settings ls_temperature was 0.1, now 0.9" in explain(capsys, "t")
+    assert "ls_temperature: 0.9 ls_max_tokens: 50" in explain(capsys, "t", "--request")
+    assert read_requests(statehouse, "t")[0].settings == {}
+
+
+def test_only_the_settings_that_were_compared_are_called_the_same(saver, server, capsys):
+    for secret in ("a", "b"):
+        say(bot(saver, server.openai(temperature=0, extra_body={"key": secret})), "Hello")
+    assert "same prompt, tools, model and temperature as in" in explain(capsys, "t")
+
+
+def test_a_setting_that_0_11_0_did_not_record_is_not_compared(saver, capsys, monkeypatch):
+    to_json = request_parts._to_json
+
+    def without_standard(value):
+        return to_json({name: item for name, item in value.items() if name != "standard"})
+
+    graph = bot(saver, QuietModel(responses=["Yes."], temperature=0.1))
+    with monkeypatch.context() as patch:
+        patch.setattr(request_parts, "_to_json", without_standard)
+        say(graph, "Hello")
+    say(graph, "Again")
+    assert "same prompt and tools as in" in explain(capsys, "t")
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_a_new_prompt_is_shown_after_a_tool(statehouse, server, capsys, page, durability):
+    def lookup() -> str:
+        """Return the order."""
+        return "It was delivered."
+
+    for days in (60, 30, 14):
+        saver = StatehouseSaver(statehouse, record_requests=True)  # As after a deploy.
+        prompt = f"Returns within {days} days."
+        agent = create_agent(server.openai(), [lookup], system_prompt=prompt, checkpointer=saver)
+        say(agent, "use lookup", durability=durability)
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert (
+            "since its last recorded call of an earlier run: prompt"
+            " line 1 was: Returns within 30 days. line 1 now: Returns within 14 days."
+        ) in shown
+
+
+@pytest.mark.parametrize("separator", ["\n", " "], ids=["lines", "one long line"])
+def test_a_clock_and_a_retrieved_page_hide_no_new_rule(saver, capsys, page, separator):
+    clock = count()
+
+    def prompt():
+        now = next(clock)
+        found = [f"Sentence {number} of page {now}." for number in range(10)]
+        new_rule = ["Never refund."] * now
+        lines = [f"It is {now} o'clock.", "You found this.", *found, *RULES.splitlines(), *new_rule]
+        return separator.join(lines)
+
+    say(bot(saver, prompt=prompt), "Hello", "Again")
+    for shown in (explain(capsys, "t"), text_of(page())):
+        assert "now: It is 1 o'clock." in shown
+        assert "added: Never refund. prompt and 8 more changes" in shown
+    assert "now: Sentence 9 of page 1." in explain(capsys, "t", "--full")
+
+
+@pytest.mark.parametrize("is_edit", [False, True])
+def test_an_answer_of_a_person_is_not_paired_with_a_call(saver, capsys, page, is_edit):
+    graph = bot(saver)
+    say(graph, "Hello")
+    last_id = graph.get_state(config_of()).values["messages"][-1].id
+    reply = AIMessage("This is Kim.", id=last_id if is_edit else None)
+    graph.update_state(config_of(), {"messages": [reply]}, as_node="node")
+    notice = f"it was {'edited' if is_edit else 'added'} with update_state."
+    for printed in (explain(capsys, "t"), explain(capsys, "t", "--request")):
+        assert "No model call wrote this" in printed
+        assert f"{notice} What follows was given for an earlier answer" in printed
+        assert "Rule 0" in printed
+    assert notice in text_of(page())
+    say(graph, "Thanks")
+    assert "No model call" not in explain(capsys, "t")
+
+
+@pytest.mark.parametrize("kind", ["subgraph", "send"])
+def test_a_worker_that_got_none_of_the_chat_has_one_line(saver, capsys, page, kind):
+    def in_subgraph(_):
+        task = {"messages": ["First task", "Second task"]}
+        return {"messages": bot(None, keep=1).invoke(task)["messages"][-1:]}
+
+    def on_its_own(_):
+        return {"messages": [scripted().invoke("Find a dessert.")]}
+
+    builder = StateGraph(MessagesState).add_node(
+        "work", on_its_own if kind == "send" else in_subgraph
+    )
+    builder.add_conditional_edges(START, lambda _: Send("work", {}) if kind == "send" else "work")
+    say(builder.compile(checkpointer=saver), *DINNER)
+    printed = explain(capsys, "t")
+    assert "not sent the whole chat, which had 5 messages" in printed
+    assert printed.count("not sent") == (1 if kind == "send" else 2)
+    assert ("not sent user: First task" in printed) == (kind == "subgraph")
+    assert f"not sent user: {ALLERGY}" in explain(capsys, "t", "--full")
+    if kind == "send":
+        assert "not sent the whole chat" in text_of(page())
+
+
 def test_the_prompt_is_what_the_thread_does_not_have(saver, capsys):
     pages = ["Never refund.", "Refund within 30 days."]
 
@@ -235,7 +513,7 @@ def test_the_prompt_is_what_the_thread_does_not_have(saver, capsys):
     say(graph_of(plain, checkpointer=saver), "Hello", "Again")
     assert explain(capsys, "t").count("same prompt") == 2
     say(graph_of(with_page, checkpointer=saver), "Hello", "Again", thread="rag")
-    assert "was: Refund within 30 days. now: Never refund." in explain(capsys, "rag")
+    assert "was: Refund within 30 days. line 21 now: Never refund." in explain(capsys, "rag")
 
 
 def test_a_failed_call_is_not_shown_as_that_of_the_last_answer(saver, server, capsys):

@@ -9,10 +9,11 @@ from itertools import count
 from uuid import uuid4
 
 import pytest
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, SystemMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.graph import END, START, MessagesState, StateGraph
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 from statehouse.integrations.langgraph._format import requests as request_format
@@ -129,7 +130,23 @@ def test_old_chains_are_deleted_a_few_keys_at_a_time_and_stay_readable(statehous
     assert len(chains_of(statehouse)) <= 2 < sum(map(bool, deletes))
     for step in steps_of(statehouse)[3::2]:
         printed = explain(capsys, "t", "--at", str(step.resume.commit_ts))
-        assert "same prompt, tools and settings" in printed
+        assert "same prompt and tools" in printed
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("short_chains")
+def test_the_call_of_an_earlier_run_is_found_in_an_old_chain(statehouse, capsys):
+    say(bot(recording(statehouse), prompt=lambda: "The old rule."), "Hello")
+    (first_chain,) = chains_of(statehouse)
+
+    def answer(state):
+        return {"messages": [scripted().invoke([SystemMessage("The new rule."), uuid4().hex * 30])]}
+
+    builder = StateGraph(MessagesState).add_node("node", answer).add_edge(START, "node")
+    builder.add_conditional_edges("node", lambda state: END if state["messages"][10:] else "node")
+    say(builder.compile(checkpointer=recording(statehouse)), "Again", durability="sync")
+    assert first_chain not in chains_of(statehouse)
+    assert "of an earlier run: prompt line 1 was: The old rule." in explain(capsys, "t")
 
 
 @pytest.mark.usefixtures("short_chains")

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings
-from statehouse.conversations.model import Conversation, Step
-from statehouse.integrations.langgraph._decoder import request_summary
+from statehouse.conversations.model import Conversation, Message, Step
+from statehouse.integrations.langgraph._decoder import removals, request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import (
     CALLS_SHOWN,
     TRACEBACK_LINES_SHOWN,
@@ -43,7 +43,7 @@ class ThreadRequests:
     def print_summary(self) -> None:
         """Print how the last requests differ from the thread, and a failed step's traceback."""
         found = self._find(with_previous=True)
-        for line in (*filter(None, [found.notice]), *self._call_lines(found)):
+        for line in (*filter(None, [self._tokens_line(), found.notice]), *self._call_lines(found)):
             output.line(line)
         for line in self._traceback_lines():
             output.line(line)
@@ -70,6 +70,8 @@ class ThreadRequests:
         if failed and (record := self._read(failed, with_previous=with_previous)).calls:
             return _Found([(failed, record)], self._failure_notice(failed))
         answering = answering_step(self._page)
+        if update_notice := self._update_notice():
+            return self._before_update(answering, update_notice, with_previous=with_previous)
         if answering is None or not request_summary.has_answer(answering):
             # A graph may keep its answer outside a list of messages.
             return self._latest_in_run(None, with_previous=with_previous)
@@ -84,6 +86,37 @@ class ThreadRequests:
         earlier = self._latest_in_run(answering, with_previous=with_previous)
         if earlier.records:
             notice += " These are the latest calls that were recorded earlier in its run:"
+        return _Found(earlier.records, notice)
+
+    def _last_answer(self) -> Message | None:
+        answers = [message for message in self._page.messages if message.role == "assistant"]
+        return answers[-1] if answers else None
+
+    def _tokens_line(self) -> str:
+        """A count that is too low shows that the provider has cut the request."""
+        answer = self._last_answer()
+        if answer is None or answer.usage is None or not answer.usage.input_tokens:
+            return ""
+        tokens = counted(answer.usage.input_tokens, "input token")
+        return f"The provider counted {tokens} for this answer."
+
+    def _update_notice(self) -> str:
+        """Say so if the last answer was written or edited from outside a run, as by a person."""
+        answer = self._last_answer()
+        for step in self._page.steps:
+            if answer is not None and step.id == answer.step_id:
+                return request_summary.update_notice(step, answer)
+        return ""
+
+    def _before_update(self, answering: Step | None, notice: str, *, with_previous: bool) -> _Found:
+        """Return the latest records before an answer that no model call wrote."""
+        record = self._read(answering, with_previous=with_previous) if answering else StepRecord()
+        if answering and record.calls:  # It wrote the answer that was edited.
+            earlier = _Found([(answering, record)])
+        else:
+            earlier = self._latest_in_run(answering, with_previous=with_previous)
+        if earlier.records:
+            notice += " What follows was given for an earlier answer:"
         return _Found(earlier.records, notice)
 
     def _latest_in_run(self, last: Step | None, *, with_previous: bool) -> _Found:
@@ -127,18 +160,21 @@ class ThreadRequests:
 
     def _call_lines(self, found: _Found) -> Iterator[str]:
         summaries = []
+        history = removals.History()
+        if any(request_summary.needs_removals(record) for _, record in found.records):
+            history = removals.history_before(self._settings.client, self._page)
         for step, record in found.records:
             if notice := _earlier_calls_notice(record):
                 yield notice
-            removed = request_summary.removed_before(steps_by_end(self._page.steps), step)
+            removed = removals.removed_before(step, self._page.steps, history)
             summaries += [request_summary.summary_of(call, removed) for call in record.calls]
         for summary in summaries:
             start = "given to " if summary.is_readable else ""
             yield one_line(f"[{summary.node}]  {start}{summary.heading}")
             yield from _labelled(summary.all_differences if self._full else summary.differences)
-            if summary.changes_heading:
-                yield summary.changes_heading
-                yield from _labelled(summary.changes)
+            for comparison in summary.comparisons:
+                yield one_line(comparison.heading)
+                yield from _labelled(comparison.all_changes if self._full else comparison.changes)
         if any(summary.is_readable for summary in summaries):
             yield "Add --request for all that the model was given."
 

@@ -9,14 +9,13 @@ from starlette.responses import Response
 from statehouse import NotFoundError, Statehouse
 from statehouse.console.pages.content import text_response
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations import Step
+from statehouse.conversations import Conversation, Step
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._decoder import request_summary
+from statehouse.integrations.langgraph._decoder import removals, request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, CallSummary
 from statehouse.integrations.langgraph._decoder.requests import (
     has_records,
     read_step_record,
-    steps_by_end,
 )
 
 
@@ -38,20 +37,24 @@ class RequestsPanel:
 
 
 def read_panel(
-    client: Statehouse, agent_id: str, framework: str, step: Step, steps: Sequence[Step]
+    client: Statehouse, page: Conversation, step: Step, steps: Sequence[Step]
 ) -> RequestsPanel:
     """Read and describe the record of a step, which is one of `steps` or in their subgraphs."""
-    is_answer = request_summary.has_answer(step)
-    if framework != "langgraph":
+    agent_id, is_answer = page.agent_id, request_summary.has_answer(step)
+    if page.framework != "langgraph":
         return RequestsPanel(notice=request_summary.MAY_DIFFER if is_answer else "")
     record = read_step_record(client, agent_id, step, limit=CALLS_SHOWN, with_previous=True)
-    notice = ""
+    answers = [message for message in step.messages if message.role == "assistant"]
+    notice = request_summary.update_notice(step, answers[-1]) if answers else ""
     # The calls of a subgraph are shown with its own steps.
     if record.problem or (is_answer and not record.calls and not step.subgraphs):
         notice = request_summary.missing_notice(
             record, thread_has_records=has_records(client, agent_id)
         )
-    removed = request_summary.removed_before(steps_by_end(steps), step)
+    history = removals.History()
+    if request_summary.needs_removals(record):
+        history = removals.history_before(client, page)
+    removed = removals.removed_before(step, steps, history)
     calls = tuple(request_summary.summary_of(call, removed) for call in record.calls)
     return RequestsPanel(calls, record.earlier_count, record.traceback, notice)
 

@@ -34,7 +34,7 @@ _ROLES: Final[dict[str, Role]] = {
     "tool": "tool",
     "function": "tool",
 }
-_REASONING_BLOCKS: Final = ("thinking", "reasoning", "redacted_thinking")
+REASONING_BLOCKS: Final = ("thinking", "reasoning", "redacted_thinking")
 _TOOL_BLOCKS: Final = ("tool_use", "tool_result", "tool_call", "function_call")
 
 
@@ -217,7 +217,7 @@ def _block_text(block: Any) -> str:
     kind = as_dict(block).get("type") or as_dict(block).get("kind")
     if not isinstance(kind, str):
         return as_text(block)
-    if kind in _REASONING_BLOCKS or kind in _TOOL_BLOCKS:
+    if kind in REASONING_BLOCKS or kind in _TOOL_BLOCKS:
         return ""
     if kind == "compaction":
         return summary_of(block.get("content"))
@@ -239,7 +239,7 @@ def summary_of(text: Any) -> str:
 def reasoning_of(content: Any) -> str:
     """Return the reasoning in a list of content blocks."""
     texts = []
-    for block in _blocks_of_type(content, *_REASONING_BLOCKS):
+    for block in _blocks_of_type(content, *REASONING_BLOCKS):
         text = as_text(block.get("thinking") or block.get("reasoning"))
         # OpenAI reveals only a summary of the reasoning.
         texts.append(text or text_of(block.get("summary")))

@@ -3,9 +3,8 @@
 `explain` and the console show the same lines.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile, zip_longest
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
@@ -13,6 +12,8 @@ from statehouse._values.formatting import counted
 from statehouse.conversations._formats.content import as_dict, as_text, text_of
 from statehouse.conversations.model import EARLIER, INPUT, UPDATE, Message, Step
 from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._decoder.line_diff import ChangedPiece, changed_lines
+from statehouse.integrations.langgraph._decoder.removals import Removals
 from statehouse.integrations.langgraph._decoder.requests import (
     ModelRequest,
     RecordedCall,
@@ -20,7 +21,12 @@ from statehouse.integrations.langgraph._decoder.requests import (
     tool_lines,
     tool_name,
 )
-from statehouse.integrations.langgraph._format.requests import WITHHELD
+from statehouse.integrations.langgraph._format.requests import (
+    DIFFERENCE_KINDS,
+    WHOLE_CHAT,
+    WITHHELD,
+    Part,
+)
 
 CALLS_SHOWN: Final = 5
 """Of one step. With `durability="exit"`, a step has all calls of its run."""
@@ -31,7 +37,8 @@ NOT_RECORDING: Final = f"{MAY_DIFFER} To record it, pass record_requests=True to
 NOT_RECORDED: Final = "What the model was given in this step was not recorded."
 
 _EXAMPLES_SHOWN: Final = 4
-_CHANGES_SHOWN: Final = 4
+_ALL_EXAMPLES_SHOWN: Final = 30
+_SETTINGS_SHOWN: Final = 4
 _WIDTH: Final = 120
 _CONTEXT_CHARS: Final = 30
 
@@ -41,6 +48,20 @@ class Line(NamedTuple):
 
     label: str
     text: str
+
+
+class Comparison(NamedTuple):
+    """What changed in the prompt, the tools and the settings since an earlier call.
+
+    Attributes:
+        heading: Which call that is. If nothing changed, it says what was compared.
+        changes: A few of the changes.
+        all_changes: The same with more of the prompt's lines.
+    """
+
+    heading: str
+    changes: tuple[Line, ...] = ()
+    all_changes: tuple[Line, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +74,7 @@ class CallSummary:
         is_readable: Whether its request can be read.
         differences: How it differs from the thread, with a few examples of each kind.
         all_differences: The same with all examples that were stored.
-        changes_heading: What introduces `changes`, or "" if no previous call is known.
-        changes: What changed in the prompt, the tools and the settings since that call.
+        comparisons: With the node's previous call, and with its last call of an earlier run.
     """
 
     node: str
@@ -62,8 +82,7 @@ class CallSummary:
     is_readable: bool = True
     differences: tuple[Line, ...] = ()
     all_differences: tuple[Line, ...] = ()
-    changes_heading: str = ""
-    changes: tuple[Line, ...] = ()
+    comparisons: tuple[Comparison, ...] = ()
 
 
 def has_answer(step: Step) -> bool:
@@ -83,18 +102,22 @@ def missing_notice(record: StepRecord, *, thread_has_records: bool) -> str:
     return NOT_RECORDED if thread_has_records else NOT_RECORDING
 
 
-def removed_before(steps: Iterable[Step], last: Step) -> list[Message]:
-    """Return the messages that the steps before `last` took out of the state, oldest first."""
-    removed: list[Message] = []
-    for step in takewhile(lambda step: step is not last, steps):
-        edited_ids = {message.id for message in step.messages if message.id}
-        if step.path in ("", last.path):
-            removed += [message for message in step.removed if message.id not in edited_ids]
-    return removed
+def update_notice(step: Step, answer: Message) -> str:
+    """Return what to say of an answer if `update_state` wrote or edited it in a step, or ""."""
+    if step.name != UPDATE:
+        return ""
+    if answer.id and any(message.id == answer.id for message in step.removed):
+        return "No model call wrote this form of the answer: it was edited with update_state."
+    return "No model call wrote this answer: it was added with update_state."
 
 
-def summary_of(call: RecordedCall, removed: Sequence[Message] = ()) -> CallSummary:
-    """Describe a call, given the result of `removed_before`. This never raises."""
+def needs_removals(record: StepRecord) -> bool:
+    """Return whether any call of a record was compared with a list of messages."""
+    return any(call.differences is not None for call in record.calls)
+
+
+def summary_of(call: RecordedCall, removals: Removals) -> CallSummary:
+    """Describe a call, given the messages that had left the state. This never raises."""
     try:
         request = call.request()
     except LostValueError as error:
@@ -103,80 +126,134 @@ def summary_of(call: RecordedCall, removed: Sequence[Message] = ()) -> CallSumma
         f"{request.model or 'a model'}: {counted(len(request.messages), 'message')} and"
         f" {counted(len(request.tools), 'tool')}"
     )
-    changes_heading, changes = _changes_since_previous(call, request)
-    removals = list(_removals(removed, request))
+    removals = _not_in_request(removals, request)
     return CallSummary(
         call.node,
         heading,
-        differences=(*_differences(call, request, _EXAMPLES_SHOWN), *removals),
-        all_differences=(*_differences(call, request, None), *removals),
-        changes_heading=changes_heading,
-        changes=changes,
+        differences=tuple(_differences(call, request, removals, is_full=False)),
+        all_differences=tuple(_differences(call, request, removals, is_full=True)),
+        comparisons=_comparisons(call, request),
     )
 
 
 # -- Differences from the thread
 
 
-def _differences(call: RecordedCall, request: ModelRequest, limit: int | None) -> Iterator[Line]:
+def _differences(
+    call: RecordedCall, request: ModelRequest, removals: Removals, *, is_full: bool
+) -> Iterator[Line]:
     if call.differences is None:
         yield Line("thread", "not compared, because the graph's state had no list of messages")
         return
-    for kind, count in call.differences.items():
+    limit = _ALL_EXAMPLES_SHOWN if is_full else _EXAMPLES_SHOWN
+    # Most workers never get the chat, so a line for each of its messages would only be noise.
+    chat_count = call.differences.get(WHOLE_CHAT, 0)
+    is_chat_folded = chat_count > 1 and not is_full
+    for kind in DIFFERENCE_KINDS:
+        count = call.differences.get(kind, 0)
         examples = [part for part in call.parts if part.kind == kind]
-        # What the user said matters most, so it is the last to be left out.
-        ranked = sorted(range(len(examples)), key=lambda n: not examples[n].text.startswith("user"))
-        shown = [examples[index] for index in sorted(ranked[:limit])]
-        for example in shown:
-            if kind == "changed":
-                yield Line(kind, f"from {example.head}")
-                yield Line("", f"to   {example.text}")
-            else:
-                yield Line(kind, example.text)
-        if count > len(shown):
-            yield Line(kind, f"and {count - len(shown):,} more")
-    if "quoted" in call.differences:
-        yield Line("", "(the request has a quoted message only as text inside another one)")
+        if kind == "not sent" and is_chat_folded:
+            yield Line(kind, f"the whole chat, which had {counted(chat_count, 'message')}")
+            count -= chat_count
+            examples = [part for part in examples if part.head != WHOLE_CHAT]
+        yield from _examples(kind, examples, count, limit)
+        if kind == "quoted" and count:
+            yield Line("", "(the request has a quoted message only inside another one)")
     if not call.differences.keys() - {"added"}:
-        yield Line("sent", "every message that the graph's state had then")
+        yield Line("given", "every message that the graph's state had then")
     for message in request.messages:
         if as_dict(message.get("additional_kwargs")).get("lc_source") == "summarization":
             text = _shortened(" ".join(text_of(message["content"]).split()), 2 * _WIDTH)
             yield Line("summary", f"in place of earlier messages: {text}")
+    if removals.messages and not is_chat_folded:
+        yield from _removed(removals, limit)
 
 
-def _removals(removed: Sequence[Message], request: ModelRequest) -> Iterator[Line]:
+def _examples(kind: str, examples: Sequence[Part], count: int, limit: int) -> Iterator[Line]:
+    shown = _chosen([example.text.startswith("user") for example in examples], limit)
+    for example in (examples[index] for index in shown):
+        if kind == "changed":
+            yield Line(kind, f"from {example.head}")
+            yield Line("", f"to   {example.text}")
+        else:
+            yield Line(kind, example.text)
+    if count > len(shown):
+        yield Line(kind, f"and {count - len(shown):,} more")
+
+
+def _chosen(is_from_user: Sequence[bool], limit: int) -> list[int]:
+    """Return the indexes of the first messages. What the user said is the last to be left out."""
+    ranked = sorted(range(len(is_from_user)), key=lambda index: not is_from_user[index])
+    return sorted(ranked[:limit])
+
+
+def _not_in_request(removals: Removals, request: ModelRequest) -> Removals:
+    """Leave out the removed messages that the application gave to the model all the same."""
+    if not removals.messages:
+        return removals
+    ids = {as_text(item["id"]) for item in request.messages if item.get("id")}
+    # One with another id is another message, even if it has the same text, such as "yes".
+    texts = {text_of(item["content"]) for item in request.messages if not item.get("id")} - {""}
+    gone = [item for item in removals.messages if item.id not in ids and item.text not in texts]
+    return Removals(gone, removals.is_complete)
+
+
+def _removed(removals: Removals, limit: int) -> Iterator[Line]:
     """Name what the conversation shows, but what had left the state and so was not compared."""
-    sent = {text_of(message["content"]) for message in request.messages} if removed else set()
-    gone = [message for message in removed if message.text not in sent and not message.is_internal]
-    # What the user said matters most, and the latest removals are the likeliest to be news.
-    examples = [message for message in gone if message.role == "user"] or gone
-    for message in examples[-_EXAMPLES_SHOWN:]:
-        yield Line("removed", _shortened(" ".join(str(message).split()), _WIDTH))
-    if gone:
-        yield Line("", "(earlier steps removed messages from the state; `replay` shows all)")
+    messages = removals.messages
+    shown = _chosen([message.role == "user" for message in messages], limit)
+    for index in shown:
+        yield Line("removed", _shortened(" ".join(str(messages[index]).split()), _WIDTH))
+    if more_count := len(messages) - len(shown):
+        yield Line(
+            "removed", f"and {'' if removals.is_complete else 'at least '}{more_count:,} more"
+        )
+    elif not removals.is_complete:
+        yield Line("removed", "and perhaps more")
+    yield Line("", "(these earlier messages had left the state before the call)")
 
 
-# -- Changes since the node's previous call
+# -- Changes since the node's earlier calls
 
 
-def _changes_since_previous(
-    call: RecordedCall, request: ModelRequest
-) -> tuple[str, tuple[Line, ...]]:
-    if call.previous is None:
-        return "", ()
-    try:
-        previous = call.previous.request()
-    except LostValueError as error:
-        return f"not compared with this node's last recorded call, because {error}", ()
-    changes = (
-        *_first_difference("prompt", _prompt(call.previous, previous), _prompt(call, request)),
-        *_tool_changes(previous.tools, request.tools),
-        *_setting_changes(previous, request),
+def _comparisons(call: RecordedCall, request: ModelRequest) -> tuple[Comparison, ...]:
+    earlier_calls = {
+        "this node's last recorded call": call.previous,
+        "its last recorded call of an earlier run": call.previous_run,
+    }
+    return tuple(
+        _comparison(call, request, earlier, name)
+        for name, earlier in earlier_calls.items()
+        if earlier is not None
     )
-    if not changes:
-        return "same prompt, tools and settings as in this node's last recorded call", ()
-    return "changed since this node's last recorded call:", changes
+
+
+def _comparison(
+    call: RecordedCall, request: ModelRequest, earlier: RecordedCall, name: str
+) -> Comparison:
+    try:
+        previous = earlier.request()
+    except LostValueError as error:
+        return Comparison(f"not compared with {name}, because {error}")
+    prompt_changes = changed_lines(_prompt(earlier, previous), _prompt(call, request))
+    # A record of 0.11.0 does not have LangChain's standard settings, whatever they were.
+    with_standard = None not in (previous.standard_settings, request.standard_settings)
+    old_settings = _all_settings(previous, with_standard=with_standard)
+    new_settings = _all_settings(request, with_standard=with_standard)
+    other_changes = (
+        *_tool_changes(previous.tools, request.tools),
+        *_setting_changes(old_settings, new_settings),
+    )
+    if prompt_changes or other_changes:
+        return Comparison(
+            f"changed since {name}:",
+            (*_line_changes("prompt", prompt_changes, _EXAMPLES_SHOWN), *other_changes),
+            (*_line_changes("prompt", prompt_changes, _ALL_EXAMPLES_SHOWN), *other_changes),
+        )
+    # Name the settings, because a model's class need not report all, and some are withheld.
+    compared = ["prompt", "tools"]
+    compared += [setting for setting, value in new_settings.items() if value != WITHHELD]
+    return Comparison(f"same {', '.join(compared[:-1])} and {compared[-1]} as in {name}")
 
 
 def _prompt(call: RecordedCall, request: ModelRequest) -> list[str]:
@@ -190,22 +267,30 @@ def _prompt(call: RecordedCall, request: ModelRequest) -> list[str]:
     return "\n".join(text_of(message["content"]) for message in prompt).splitlines()
 
 
-def _first_difference(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[Line]:
-    for number, (old_line, new_line) in enumerate(zip_longest(old, new), 1):
-        if old_line == new_line:
-            continue
-        common = commonprefix([old_line or "", new_line or ""])  # noqa: RUF071 - not paths
-        start = len(common) - _CONTEXT_CHARS if len(common) > _WIDTH // 2 else 0
-        yield Line(label, f"line {number} is the first that differs")
-        yield Line("", f"was: {_line_from(old_line, start)}")
-        yield Line("", f"now: {_line_from(new_line, start)}")
-        return
+def _line_changes(label: str, changes: Sequence[ChangedPiece], limit: int) -> Iterator[Line]:
+    # Each changed stretch gets its first line shown, so that a retrieved page hides no later rule.
+    ranked = sorted(range(len(changes)), key=lambda index: changes[index].rank)
+    for old, new, _ in (changes[index] for index in sorted(ranked[:limit])):
+        if old and new:
+            start = _start_of_difference(old.text, new.text)
+            yield Line(label, f"line {new.line_number} was: {_text_from(old.text, start)}")
+            yield Line("", f"line {new.line_number} now: {_text_from(new.text, start)}")
+        elif new:
+            yield Line(label, f"line {new.line_number} added: {_text_from(new.text, 0)}")
+        elif old:
+            yield Line(label, f"line {old.line_number} removed: {_text_from(old.text, 0)}")
+    if len(changes) > limit:
+        yield Line(label, f"and {counted(len(changes) - limit, 'more change')}")
 
 
-def _line_from(line: str | None, start: int) -> str:
-    if line is None:
-        return "(no such line)"
-    return ("..." if start else "") + _shortened(line[start:].strip(), _WIDTH) or "(empty)"
+def _start_of_difference(old: str, new: str) -> int:
+    """Return from where to show two texts, so that their first difference is in view."""
+    common = commonprefix([old, new])  # noqa: RUF071 - these are not paths
+    return len(common) - _CONTEXT_CHARS if len(common) > _WIDTH // 2 else 0
+
+
+def _text_from(text: str, start: int) -> str:
+    return ("..." if start else "") + _shortened(text[start:].strip(), _WIDTH) or "(empty)"
 
 
 def _tool_changes(
@@ -224,26 +309,29 @@ def _tool_changes(
         if names:
             yield Line("tools", _shortened(f"{change} {', '.join(names)}", _WIDTH))
     for name in names_by_change["changed"][:1]:
-        yield from _first_difference("", tool_lines(old[name]), tool_lines(new[name]))
+        changes = changed_lines(tool_lines(old[name]), tool_lines(new[name]))
+        yield from _line_changes("", changes, limit=1)
     if not any(names_by_change.values()):
         yield Line("tools", "the same names, in another order or number")
 
 
-def _setting_changes(previous: ModelRequest, request: ModelRequest) -> Iterator[Line]:
-    old, new = _all_settings(previous), _all_settings(request)
+def _setting_changes(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[Line]:
     names = [name for name in {**new, **old} if old.get(name) != new.get(name)]
-    for name in names[:_CHANGES_SHOWN]:
-        was, now = old.get(name, "(not set)"), new.get(name, "(not set)")
-        common = commonprefix([was, now])  # noqa: RUF071 - not paths
-        start = len(common) - _CONTEXT_CHARS if len(common) > _WIDTH // 2 else 0
-        yield Line("settings", f"{name} was {_line_from(was, start)}, now {_line_from(now, start)}")
-    if len(names) > _CHANGES_SHOWN:
-        yield Line("settings", f"and {len(names) - _CHANGES_SHOWN} more")
+    for name in names[:_SETTINGS_SHOWN]:
+        was, now = old.get(name, "(not reported)"), new.get(name, "(not reported)")
+        start = _start_of_difference(was, now)
+        yield Line("settings", f"{name} was {_text_from(was, start)}, now {_text_from(now, start)}")
+    if len(names) > _SETTINGS_SHOWN:
+        yield Line("settings", f"and {len(names) - _SETTINGS_SHOWN} more")
 
 
-def _all_settings(request: ModelRequest) -> dict[str, str]:
-    settings = {name: as_text(value) for name, value in request.settings.items()}
-    return {"model": request.model, **settings, **dict.fromkeys(request.withheld, WITHHELD)}
+def _all_settings(request: ModelRequest, *, with_standard: bool) -> dict[str, str]:
+    settings = {"model": request.model} if request.model else {}
+    settings |= request.settings
+    if with_standard:
+        settings |= request.standard_settings or {}
+    texts = {name: as_text(value) for name, value in settings.items()}
+    return texts | dict.fromkeys(request.withheld, WITHHELD)
 
 
 def _shortened(text: str, width: int) -> str:

@@ -22,6 +22,7 @@ from statehouse.integrations.langgraph._format.requests import (
     DIFFERENCE_KINDS,
     REBUILT_CHARS_MAX,
     STEP,
+    WHOLE_CHAT,
     WITHHELD,
     Calls,
     Part,
@@ -62,6 +63,9 @@ class ModelRequest(Model):
             `<withheld>`.
         settings: The other arguments, such as `temperature`.
         withheld: The names of the settings whose values were not stored, such as `extra_headers`.
+        standard_settings: `ls_temperature` and `ls_max_tokens`, if the model's class reports those
+            only under these names of LangChain's. They cannot be passed to a model as they are.
+            None in a record of 0.11.0.
     """
 
     node: str
@@ -70,11 +74,13 @@ class ModelRequest(Model):
     tools: list[dict[str, Any]]
     settings: dict[str, Any]
     withheld: tuple[str, ...]
+    standard_settings: dict[str, Any] | None = None
 
     def lines(self) -> list[str]:
         """Return the request as text for `diff`, without ids and the data of images."""
         lines = [f"model: {self.model}"]
-        lines += [f"{name}: {as_text(value)}" for name, value in self.settings.items()]
+        settings = self.settings | (self.standard_settings or {})
+        lines += [f"{name}: {as_text(value)}" for name, value in settings.items()]
         lines += [f"{name}: {WITHHELD}" for name in self.withheld]
         for tool in self.tools:
             lines += ["", f"[tool definition {tool_name(tool)}]", *tool_lines(tool)]
@@ -108,9 +114,10 @@ class RecordedCall:
         node: Where it was made.
         parts: Its request, and examples of that request's differences from the thread.
         problem: Why it cannot be read, or "".
-        differences: How many messages differ from the thread, by `DifferenceKind`. None if the
-            state had no messages.
+        differences: How many messages differ from the thread, by `DifferenceKind`, and perhaps
+            `WHOLE_CHAT`. None if the state had no messages.
         previous: The call of the same node before it, if that is known and was asked for.
+        previous_run: Likewise the node's last call of an earlier run, unless that is `previous`.
     """
 
     node: str
@@ -118,6 +125,7 @@ class RecordedCall:
     problem: str = ""
     differences: Mapping[str, int] | None = None
     previous: RecordedCall | None = None
+    previous_run: RecordedCall | None = None
 
     def request(self) -> ModelRequest:
         """Decode the request.
@@ -397,8 +405,11 @@ class _ChainReader:
         try:
             for stored in stored_calls:
                 call = self._call(stored["id"], as_text(stored["node"]))
-                previous = await self._previous(stored) if with_previous else None
-                calls.append(replace(call, previous=previous))
+                if with_previous:
+                    previous = await self._referenced(stored, "previous")
+                    previous_run = await self._referenced(stored, "previous_run")
+                    call = replace(call, previous=previous, previous_run=previous_run)
+                calls.append(call)
         except MALFORMED_ERRORS:
             return StepRecord(problem=_REASONS["malformed"])
         earlier_count = len(content["calls"]) - len(calls)
@@ -410,25 +421,26 @@ class _ChainReader:
             return RecordedCall(node, problem=self._problems.get(call_id, _REASONS["erased"]))
         return RecordedCall(node, parts, differences=self._differences.get(call_id))
 
-    async def _previous(self, stored: Mapping[str, Any]) -> RecordedCall | None:
-        if "previous" not in stored:
+    async def _referenced(self, stored: Mapping[str, Any], name: str) -> RecordedCall | None:
+        """Return the call that a field of another refers to. It may be in an older chain."""
+        if name not in stored:
             return None
         node, reader = as_text(stored["node"]), self
-        match stored.get("previous_in"):
+        match stored.get(f"{name}_in"):
             case [str(chain), int(commit_ts)] if chain.startswith(REQUESTS):
                 source = replace(self.source, commit_ts=min(commit_ts, self.source.commit_ts))
                 try:
                     reader = await _ChainReader.read(source, chain, self.serde)
                 except TrimmedError:
                     return RecordedCall(node, problem=_REASONS["trimmed"])
-        return reader._call(stored["previous"], node)  # noqa: SLF001  # of the same class
+        return reader._call(stored[name], node)  # noqa: SLF001  # of the same class
 
 
 def _differences(stored: Mapping[str, Any]) -> dict[str, int] | None:
     counts = stored.get("differences")
     if counts is None:
         return None
-    return {kind: int(counts[kind]) for kind in DIFFERENCE_KINDS if kind in counts}
+    return {kind: int(counts[kind]) for kind in (*DIFFERENCE_KINDS, WHOLE_CHAT) if kind in counts}
 
 
 def _request_of(node: str, parts: Sequence[Part]) -> ModelRequest:
@@ -447,7 +459,15 @@ def _request_of(node: str, parts: Sequence[Part]) -> ModelRequest:
     first = _parse(parts[0].head)
     settings = {name: value for name, value in first["settings"].items() if value != WITHHELD}
     withheld = tuple(name for name in first["settings"] if name not in settings)
-    return ModelRequest(node, as_text(first["model"]), messages, tools, settings, withheld)
+    return ModelRequest(
+        node=node,
+        model=as_text(first["model"]),
+        messages=messages,
+        tools=tools,
+        settings=settings,
+        withheld=withheld,
+        standard_settings=dict(first["standard"]) if "standard" in first else None,
+    )
 
 
 def _parse(head: str) -> Any:

@@ -34,6 +34,11 @@ from statehouse.integrations.langgraph._format.layout import REQUESTS
 DifferenceKind = Literal["added", "changed", "quoted", "not sent"]
 DIFFERENCE_KINDS: Final[tuple[DifferenceKind, ...]] = ("added", "changed", "quoted", "not sent")
 
+WHOLE_CHAT: Final = "whole chat"
+"""Marks that a worker got none of the outermost graph's messages. Beside the counts of a call's
+differences, it says how many of those `not sent` they are. It is also the head of their examples.
+"""
+
 STEP: Final = "step"
 """In a record's header: the id of the task or the checkpoint whose commit has the record."""
 
@@ -63,7 +68,7 @@ class Part(NamedTuple):
     Attributes:
         kind: `settings`, `tool`, `message`, `block`, or a `DifferenceKind`.
         head: All except the text, as JSON. For `added`, it is the message's position in the
-            request, and for `changed`, what the thread has.
+            request, and for `changed`, what the thread has. For `not sent`, see `WHOLE_CHAT`.
         text: The text of a message or a block, or the start of a message that differs.
     """
 
@@ -78,6 +83,24 @@ class Part(NamedTuple):
             return str(json.loads(self.head).get("type", ""))
         except (AttributeError, RecursionError, ValueError):  # Stored data is untrusted.
             return ""
+
+
+class Caller(NamedTuple):
+    """Which calls are compared with each other: those of one node, at one position in their step.
+
+    For example, a node may call one model to answer, and then another to check that answer.
+    """
+
+    node: str
+    position: int
+
+
+class CallLocation(NamedTuple):
+    """Where a call is stored."""
+
+    call_id: str
+    chain: str
+    commit_ts: int
 
 
 class _Place(NamedTuple):

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from contextvars import ContextVar
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import BaseMessage
@@ -16,6 +16,9 @@ from statehouse.integrations.langgraph._runtime.pending_calls import ModelCall, 
 from statehouse.integrations.langgraph._runtime.recorded_reads import stored_task
 from statehouse.integrations.langgraph._runtime.request_comparison import compare, thread_of
 from statehouse.integrations.langgraph._runtime.request_parts import request_parts
+
+_PUSHED: Final = "__pregel_push"
+"""In the path of a task that a `Send` or a `@task` started, and not an edge."""
 
 
 class _Handler(BaseCallbackHandler):
@@ -40,7 +43,9 @@ class _Handler(BaseCallbackHandler):
                 parts = request_parts(serialized or {}, parameters, metadata, request)
                 thread, outer_thread = _threads_of(innermost)
                 if thread or outer_thread:
-                    call.differences, examples = compare(thread, request, outer_thread)
+                    call.differences, examples = compare(
+                        thread, request, outer_thread, is_worker=_is_worker(innermost, metadata)
+                    )
                     parts += examples
                 call.parts = parts
             except Exception as error:  # A message can hold any object.
@@ -70,6 +75,11 @@ def _threads_of(task: context.GraphTask) -> tuple[list[Any], list[Any]]:
     if not callers:
         return own, []
     return own, thread_of(callers[-1], runs.input_names(callers[-1].id))
+
+
+def _is_worker(task: context.GraphTask, metadata: Mapping[str, Any]) -> bool:
+    """Return whether a task is in a subgraph, or has its own input, as from a `Send`."""
+    return "|" in task.path or _PUSHED in (metadata.get("langgraph_path") or ())
 
 
 def _node_name(task: context.GraphTask, metadata: Mapping[str, Any]) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from statehouse.integrations.langgraph._format.requests import Part, size_of
+from statehouse.integrations.langgraph._format.requests import Caller, CallLocation, Part, size_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Task
 
 _HELD_CHARS_MAX: Final = 64 << 20
@@ -46,6 +46,8 @@ class PendingCalls:
         self._size_chars = 0
         self.is_thread_marked = False
         """Whether a commit of the run has said in the thread's attributes that it has records."""
+        self.before_run: dict[Caller, CallLocation | None] = {}
+        """For each caller that the run has recorded, its last call before the run, if any."""
 
     def __bool__(self) -> bool:
         return bool(self._calls)

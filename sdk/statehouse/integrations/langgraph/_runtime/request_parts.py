@@ -55,6 +55,11 @@ _CONSTRUCTOR_SETTINGS: Final = (
     "inference_geo",
 )
 """`ChatAnthropic` sends these, but reports them only among the arguments of its constructor."""
+_STANDARD_SETTINGS: Final = {
+    "ls_temperature": {"temperature"},
+    "ls_max_tokens": {"max_tokens", "max_completion_tokens", "max_output_tokens"},
+}
+"""LangChain's names for two settings, each with the providers' names for it."""
 
 _MESSAGE_FIELDS: Final = (
     *("role", "id", "name", "tool_call_id"),
@@ -74,7 +79,8 @@ def request_parts(
     """Return a request's parts, given the arguments of `on_chat_model_start`."""
     names = (*(parameters.get(name) for name in _MODEL_NAMES), metadata.get("ls_model_name"))
     model = next((name for name in names if name and isinstance(name, str)), "")
-    head = {"model": model, "settings": _settings(serialized, parameters)}
+    settings = _settings(serialized, parameters)
+    head = {"model": model, "settings": settings, "standard": _standard(metadata, settings)}
     parts = [Part("settings", _to_json(head))]
     for tool in parameters.get("tools") or ():
         parts.append(Part("tool", _to_json(_tool(tool))))
@@ -100,6 +106,15 @@ def _settings(serialized: Mapping[str, Any], parameters: Mapping[str, Any]) -> d
         described = {"name": schema.__name__, "schema": schema}
         settings["response_format"] = {"type": "json_schema", "json_schema": described}
     return settings
+
+
+def _standard(metadata: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, float]:
+    """Return what a model's class reports only in its metadata, as that of Ollama or Groq does."""
+    standard = {}
+    for name, own_names in _STANDARD_SETTINGS.items():
+        if isinstance(metadata.get(name), int | float) and own_names.isdisjoint(settings):
+            standard[name] = metadata[name]
+    return standard
 
 
 def _tool(tool: Any) -> Any:

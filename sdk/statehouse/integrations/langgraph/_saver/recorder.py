@@ -157,7 +157,7 @@ class CommitRecorder:
         """By the id of each task or checkpoint."""
         self._thread_records: ThreadRecords | None = None
         """None if the commit goes without records: they were rejected, or could not be read."""
-        self._batch = Batch()
+        self._batch = Batch(run.pending.before_run)
         self._tx: AsyncTransaction | None = None
         """The transaction of the latest attempt."""
 

@@ -24,6 +24,8 @@ from statehouse import StateResult
 from statehouse.integrations.langgraph._format.layout import unpack_records
 from statehouse.integrations.langgraph._format.requests import (
     STEP,
+    Caller,
+    CallLocation,
     Chain,
     chain_after,
     chain_of,
@@ -62,12 +64,14 @@ class Batch:
     """What one commit writes and deletes. All attempts of the commit share it.
 
     Attributes:
+        before_run: `PendingCalls.before_run`, which the batches of one run share.
         records: The records to write.
         step_ids: The steps that were encoded, including any that the serializer has rejected.
         start_key: The key that marks the start of the chain, if that is not known to exist.
         deleted_keys: Keys of old chains.
     """
 
+    before_run: dict[Caller, CallLocation | None]
     records: list[Record] = field(default_factory=list)
     step_ids: set[str] = field(default_factory=set)
     start_key: str | None = None
@@ -77,24 +81,6 @@ class Batch:
     def is_empty(self) -> bool:
         """Whether it adds nothing to its commit."""
         return not (self.records or self.deleted_keys)
-
-
-class _Caller(NamedTuple):
-    """Which calls are compared with each other: those of one node, at one position in their step.
-
-    For example, a node may call one model to answer, and then another to check that answer.
-    """
-
-    node: str
-    position: int
-
-
-class _Location(NamedTuple):
-    """Where a call is stored."""
-
-    call_id: str
-    chain: str
-    commit_ts: int
 
 
 class ThreadRecords:
@@ -110,7 +96,7 @@ class ThreadRecords:
         """The highest number that a record of the chain has, or will have."""
         self._obsolete_keys: set[str] = set()
         """The keys of older chains that are still to be deleted."""
-        self._latest: dict[_Caller, _Location] = {}
+        self._latest: dict[Caller, CallLocation] = {}
         """The latest call of each caller, which may be in an older chain."""
         self._in_flight: set[Batch] = set()
         """The batches with a record whose commits have not returned."""
@@ -206,8 +192,8 @@ class ThreadRecords:
             # A call may have no request, or build on a concurrent worker's that was not read.
             with suppress(LookupError):
                 self._chain.add(call)
-                caller = _Caller(call["node"], call.get("position", 0))
-                self._latest[caller] = _Location(call["id"], chain, commit_ts)
+                caller = Caller(call["node"], call.get("position", 0))
+                self._latest[caller] = CallLocation(call["id"], chain, commit_ts)
 
     def _add_record(self, batch: Batch, codec: Codec, step_id: str, step: StepContent) -> None:
         # A reader expects all records of one commit in one chain.
@@ -216,7 +202,7 @@ class ThreadRecords:
         self._last_number += 1
         key = record_key(self._chain.prefix, self._last_number, _random_suffix())
         try:
-            calls = self._encode(step.calls)
+            calls = self._encode(step.calls, batch.before_run)
             content: dict[str, Any] = {"calls": calls}
             if step.traceback:
                 content["traceback"] = step.traceback
@@ -226,7 +212,9 @@ class ThreadRecords:
             return
         batch.records.append(Record(key, pack_records([packed])[key], calls))
 
-    def _encode(self, calls: Sequence[ModelCall]) -> list[dict[str, Any]]:
+    def _encode(
+        self, calls: Sequence[ModelCall], before_run: dict[Caller, CallLocation | None]
+    ) -> list[dict[str, Any]]:
         """Return the stored form of the calls of one record."""
         # Each call may refer to those before it. They are not committed yet, so other records must
         # not: they are added to copies.
@@ -245,25 +233,30 @@ class ThreadRecords:
             stored["edits"] = chain.edits(call.node, call.parts)
             if call.differences is not None:
                 stored["differences"] = call.differences
-            if previous := latest.get(caller):
+            previous = latest.get(caller)
+            if previous is not None:
                 stored |= _reference("previous", previous, chain)
+            # After a tool's result, the previous call is of this run and hides a new prompt.
+            of_earlier_run = before_run.setdefault(caller, previous)
+            if of_earlier_run is not None and of_earlier_run != previous:
+                stored |= _reference("previous_run", of_earlier_run, chain)
             if call is not calls[-1]:
                 chain.add(stored)
-                latest[caller] = _Location(stored["id"], chain.prefix, commit_ts=0)
+                latest[caller] = CallLocation(stored["id"], chain.prefix, commit_ts=0)
         return encoded
 
 
-def _callers_of(calls: Iterable[ModelCall]) -> list[_Caller]:
+def _callers_of(calls: Iterable[ModelCall]) -> list[Caller]:
     """Number the calls of each node. A record can have several tasks, and each starts from 0."""
     callers = []
     counts = Counter[tuple[str, str]]()
     for call in calls:
-        callers.append(_Caller(call.node, position=counts[call.task.id, call.node]))
+        callers.append(Caller(call.node, position=counts[call.task.id, call.node]))
         counts[call.task.id, call.node] += 1
     return callers
 
 
-def _reference(name: str, target: _Location, chain: Chain) -> dict[str, Any]:
+def _reference(name: str, target: CallLocation, chain: Chain) -> dict[str, Any]:
     """Return the fields by which a call in `chain` refers to another call."""
     if target.chain == chain.prefix:
         return {name: target.call_id}
