@@ -5,6 +5,7 @@ races enumerates the others.
 """
 
 import itertools
+from pathlib import Path
 from typing import Annotated, TypedDict
 from uuid import uuid4
 
@@ -199,6 +200,30 @@ def test_a_deletion_gives_up_beside_a_thread_that_never_pauses(url, client):
         with pytest.raises(ConflictError, match=r"kept changing.*deleted nothing"):
             saver.prune(["t"])
     assert list(StatehouseSaver(client).list(THREAD)) == before
+
+
+def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, capsys):
+    graph = two_deltas(StatehouseSaver(client))
+    for thread in ("t", "healthy"):
+        for text in ("one", "two"):
+            graph.invoke({"log": [text]}, config_of(thread, f"{thread} {text}"), durability="sync")
+    expected = graph.get_state(THREAD).values
+    # As 0.11.0 did, delete the checkpoints of a run although the next turn builds on them.
+    with client.begin_transaction(reason="deleted by run t one") as tx:
+        for event in client.replay(run_id="t one", prefix="langgraph/checkpoint/"):
+            for operation in event.operations:
+                if operation.system_change is None:
+                    tx.delete("t", operation.key)
+    assert not is_readable(graph, THREAD)
+
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+    section = changelog.partition("### Check after upgrading from 0.11.0")[2]
+    recipe = section.partition("```python\n")[2].partition("```")[0]
+    exec(recipe, {"client": client, "graph": graph})  # the documented code
+    assert capsys.readouterr().out == "t is broken: continue it as t-recovered\n"
+    graph.checkpointer.delete_thread("t")
+    continued = graph.invoke({"log": ["three"]}, config_of("t-recovered"))
+    assert continued["log"] == [*expected["log"], "three", "answer"]
 
 
 # -- Erasing
