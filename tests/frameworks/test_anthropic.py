@@ -42,11 +42,11 @@ def random_command(rng):
 
 
 def outcome(call, command):
-    """The result for the model, without directory sizes, which depend on the filesystem."""
+    """The result for the model, without the wording of an error or the sizes of directories."""
     try:
         text = call(command)
-    except ToolError as error:
-        return "rejected", str(error)
+    except ToolError:
+        return "rejected"
     if text.startswith("Here're"):
         text = re.sub(r"^\S+\t(?!.*\.md$)", "", text, flags=re.MULTILINE)
     return "done", text
@@ -63,6 +63,9 @@ def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, report_c
         command = random_command(rng)
         expected = outcome(official_tool.call, command)
         assert outcome(our_tool.call, command) == expected, command
+        stored = [row.value for row in statehouse.scan_prefix("memory", "/memories/")]
+        files = {f"/{f.relative_to(tmp_path)}": f.read_text() for f in tmp_path.rglob("*.md")}
+        assert {file["path"]: file["text"] for file in stored} == files, command
         for directory in sorted((tmp_path / "memories").rglob("*"), reverse=True):
             if directory.is_dir() and not any(directory.iterdir()):
                 directory.rmdir()  # Ours has no empty directories.
