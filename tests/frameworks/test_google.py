@@ -2,7 +2,8 @@
 
 import asyncio
 import random
-from datetime import UTC, datetime
+import runpy
+from datetime import UTC, date, datetime
 
 import pytest
 from google.adk.errors import StaleSessionError
@@ -15,7 +16,7 @@ from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
 from pydantic import BaseModel
-from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.google_adk import StatehouseSessionService, records
 
 from statehouse import AsyncStatehouse
 
@@ -280,3 +281,10 @@ def test_listing_spans_several_reads(statehouse):
             assert len({(session.user_id, session.id) for session in response.sessions}) == 700
 
     asyncio.run(run())
+
+
+def test_state_is_converted_alike_if_adk_drops_its_private_function(monkeypatch):
+    state = {"snake_case": {"due_at": date(2020, 1, 2)}, "bytes": b"\xff", "none": None}
+    monkeypatch.delattr("google.adk.sessions._session_util.make_json_safe_state")
+    without = runpy.run_path(records.__file__)
+    assert without["json_safe_state"](state) == records.json_safe_state(state)

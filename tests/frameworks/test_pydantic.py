@@ -10,13 +10,20 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.conversation_store import (
     ConversationConflict,
     ConversationRecord,
+    ConversationStore,
     InMemoryConversationStore,
 )
 from pydantic_ai.exceptions import UserError
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
+from pydantic_ai.messages import (
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolAvailabilityDeltaPart,
+    UserPromptPart,
+)
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, conversations
 
 STEPS = 40
 KINDS = ["turn", "rewrite", "branch", "fork", "title", "delete", "load"]
@@ -191,3 +198,35 @@ async def test_a_fork_that_loses_the_race_with_a_delete_is_rejected(statehouse):
         fork = ConversationRecord(conversation_id="b", head_id=head_id, forked_from="a")
         with pytest.raises(ConversationConflict):
             await store.write_record(fork, expected_revision=None)
+
+
+async def test_a_change_of_the_available_tools_is_no_message(statehouse):
+    change = ToolAvailabilityDeltaPart(tools_removed=["refund"])
+    messages = [
+        ModelRequest(parts=[UserPromptPart(content="Hello"), change]),
+        ModelRequest(parts=[change]),
+        ModelResponse(parts=[TextPart(content="Hi")]),
+    ]
+    async with AsyncStatehouse() as client:
+        store = StatehouseConversationStore(client)
+        await store.save(Conversation(conversation_id="tools", messages=messages))
+        (agent_id,) = await client.list_agents()
+        conversation = await conversations.read(client, agent_id)
+    assert [message.text for message in conversation.messages] == ["Hello", "Hi"]
+
+
+async def test_a_new_option_of_the_private_history_method_goes_to_the_base_class(
+    statehouse, monkeypatch
+):
+    history_of = ConversationStore._history_of
+
+    async def with_new_option(self, record, *, newest_first, **options):
+        return (await history_of(self, record, **options))[::-1]
+
+    async with AsyncStatehouse() as client:
+        store = StatehouseConversationStore(client)
+        question, answer = turn(1)
+        await store.save(Conversation(conversation_id="c", messages=[question, answer]))
+        monkeypatch.setattr(ConversationStore, "_history_of", with_new_option)
+        history = await store._history_of(await store.read_record("c"), newest_first=True)
+    assert [entry.message for entry in history] == [answer, question]

@@ -1,9 +1,16 @@
 """Limits on what a connection can hold before it has shown a token. uvicorn has none."""
 
 import asyncio
+import socket
 from collections import OrderedDict
 from importlib.util import find_spec
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, cast
+
+import uvicorn
+from uvicorn.server import ServerState
+
+from statehouse import StatehouseError
 
 if TYPE_CHECKING or find_spec("httptools"):
     import httptools
@@ -18,6 +25,55 @@ else:
 CONNECTIONS_MAX: Final = 8192
 HEADER_BYTES_MAX: Final = 64 * 1024
 PIPELINED_MAX: Final = 16
+
+_INTERNALS: Final = (
+    "cycle.more_body",
+    "cycle.response_complete",
+    "flow.write_paused",
+    "on_response_complete",
+    "transport",
+)
+"""What this module uses of uvicorn's protocols, none of which is public."""
+_HTTPTOOLS_INTERNALS: Final = (
+    "headers",
+    "on_body",
+    "on_headers_complete",
+    "on_message_complete",
+    "parser",
+    "pipeline",
+    "url",
+)
+
+
+async def check_uvicorn() -> None:
+    """Begin a request on uvicorn's own protocol, and check that it has what the limits need.
+
+    Raises:
+        StatehouseError: It has changed, so that requests would fail or the limits would not hold.
+    """
+
+    async def wait_for_disconnect(scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+
+    config = uvicorn.Config(wait_for_disconnect, interface="asgi3", ws="none", log_config=None)
+    state = ServerState()
+    ours, peer = socket.socketpair()
+    with peer:
+        transport, protocol = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: _Protocol(config=config, server_state=state, app_state={}), ours
+        )
+        try:
+            protocol.data_received(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\n\r\n")
+            attrgetter(*_INTERNALS, *(() if _LIMITS_HEADERS else _HTTPTOOLS_INTERNALS))(protocol)
+        except AttributeError as error:
+            version = uvicorn.__version__
+            raise StatehouseError(
+                f"Statehouse cannot limit the connections of uvicorn {version} ({error}), so it did"
+                f" not start. Upgrade Statehouse, or install 'uvicorn<{version}'"
+            ) from error
+        finally:
+            transport.abort()
+            await asyncio.gather(*state.tasks)
 
 
 def limited_protocol(connections_max: int) -> type[asyncio.Protocol]:

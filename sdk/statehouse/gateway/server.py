@@ -23,7 +23,7 @@ from statehouse_platform.process import sockets_max
 from statehouse import InvalidRequestError, config
 from statehouse._shared.extras import requires_extra
 from statehouse.console.auth import LOOPBACK, Address
-from statehouse.gateway.connections import CONNECTIONS_MAX, limited_protocol
+from statehouse.gateway.connections import CONNECTIONS_MAX, check_uvicorn, limited_protocol
 from statehouse.gateway.console_shares import ConsoleShares
 from statehouse.gateway.database import Database, reaches_a_node
 from statehouse.gateway.fairness import Shares
@@ -180,6 +180,7 @@ async def _serve(
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
     scheme = "https" if settings.tls_cert else "http"
     address = Ready(settings.public_url.rstrip("/") or f"{scheme}://{host}:{port}")
+    await check_uvicorn()
     site = _Site()
     if settings.tls_cert and settings.tls_key:
         site.certificate = ServingCertificate(settings.tls_cert, settings.tls_key, warn)

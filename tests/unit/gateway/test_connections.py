@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 import uvicorn
-from statehouse.gateway.connections import limited_protocol
+from statehouse.gateway.connections import check_uvicorn, limited_protocol
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.server import ServerState
+
+from statehouse import StatehouseError
 
 
 @pytest.mark.parametrize("sent", [b"", b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\n"])
@@ -47,3 +50,18 @@ def test_a_new_connection_replaces_the_longest_idle_one(sent):
         await server.wait_closed()
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_a_uvicorn_without_an_attribute_that_the_limits_need_is_rejected(monkeypatch, caplog):
+    asyncio.run(check_uvicorn())
+    initialize = FlowControl.__init__
+
+    def rename(self, transport):
+        initialize(self, transport)
+        self.is_paused = vars(self).pop("write_paused")
+
+    monkeypatch.setattr(FlowControl, "__init__", rename)
+    monkeypatch.setattr(FlowControl, "resume_writing", lambda self: None)
+    with pytest.raises(StatehouseError, match=r"write_paused.*did not start.*'uvicorn<"):
+        asyncio.run(check_uvicorn())
+    assert not caplog.records

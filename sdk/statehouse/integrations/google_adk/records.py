@@ -33,8 +33,19 @@ from statehouse.models import Ownership
 with requires_extra("google-adk"):
     from google.adk.errors.already_exists_error import AlreadyExistsError
     from google.adk.events.event import Event
+    from google.adk.events.event_actions import EventActions
     from google.adk.sessions import Session, State
-    from google.adk.sessions._session_util import make_json_safe_state
+
+
+def _as_state_delta(state: dict[str, Any]) -> Any:
+    """ADK's public conversion. Unlike its private one, it turns NaN and infinity into null."""
+    return EventActions(state_delta=state).model_dump(mode="json", by_alias=True)["stateDelta"]
+
+
+try:
+    from google.adk.sessions._session_util import make_json_safe_state as _make_json_safe
+except ImportError:
+    _make_json_safe = _as_state_delta
 
 _OWNERSHIP: Final = Ownership(
     "Google ADK session",
@@ -105,7 +116,7 @@ def tag(tx: AsyncTransaction, session: Session, newest_first: Iterable[Event]) -
 def json_safe_state(state: dict[str, Any]) -> dict[str, Any]:
     """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
     items = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
-    storable: dict[str, Any] = make_json_safe_state(items)
+    storable: dict[str, Any] = _make_json_safe(items)
     return storable
 
 

@@ -3,22 +3,10 @@
 from typing import TYPE_CHECKING
 
 from langgraph.checkpoint import base as checkpoint_base
-from langgraph.checkpoint.serde import types
 from langgraph.store import base as store_base
 from langgraph.store.base import InvalidNamespaceError, Op, PutOp
 
-__all__ = [
-    "TranscriptConflictError",
-    "_Transcript",
-    "_TranscriptEntry",
-    "_TranscriptRef",
-    "_TranscriptWrite",
-    "validate_op_namespace",
-]
-
-
-class _Absent:
-    """Stands for a type of transcripts in `isinstance`. A release without them never writes one."""
+__all__ = ["TranscriptConflictError", "validate_op_namespace"]
 
 
 def _validate_written_namespace(op: Op) -> None:
@@ -39,17 +27,7 @@ def _validate_written_namespace(op: Op) -> None:
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import TranscriptConflictError
-    from langgraph.checkpoint.serde.types import (
-        _Transcript,
-        _TranscriptEntry,
-        _TranscriptRef,
-        _TranscriptWrite,
-    )
 else:
     TranscriptConflictError = getattr(checkpoint_base, "TranscriptConflictError", ValueError)
-    _Transcript = getattr(types, "_Transcript", _Absent)
-    _TranscriptEntry = getattr(types, "_TranscriptEntry", _Absent)
-    _TranscriptRef = getattr(types, "_TranscriptRef", _Absent)
-    _TranscriptWrite = getattr(types, "_TranscriptWrite", _Absent)
 
 validate_op_namespace = getattr(store_base, "validate_op_namespace", _validate_written_namespace)

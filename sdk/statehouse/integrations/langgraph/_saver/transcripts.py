@@ -4,19 +4,21 @@ A transcript's record has its length and its fork point. The entries follow it i
 one key per checkpoint, named by the sequence number of the first entry.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed, unpack_records
-from statehouse.integrations.langgraph._runtime.compat import (
-    TranscriptConflictError,
+from statehouse.integrations.langgraph._runtime.compat import TranscriptConflictError
+from statehouse.integrations.langgraph._runtime.transcript_types import (
     _Transcript,
     _TranscriptEntry,
     _TranscriptRef,
     _TranscriptWrite,
+    check_supported,
+    check_values,
 )
 from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import Codec
@@ -51,6 +53,7 @@ async def prepare(
         TranscriptConflictError: Another branch wrote different entries at that position.
     """
     values = checkpoint["channel_values"]
+    check_values(values.values())
     writes = {
         name: _write_of(value)
         for name, value in values.items()
@@ -85,6 +88,7 @@ async def prepare(
 
 async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any) -> Any:
     """Read a transcript up to a pointer, including the entries inherited through forks."""
+    check_supported()
     entries: list[Any] = []
     has_later_entries, was_stored = None, False
     transcript_id, head = ref.transcript_id, ref.head
@@ -113,8 +117,9 @@ async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any
     )
 
 
-def pointers(values: Iterable[Any]) -> list[Any]:
+def pointers(values: Collection[Any]) -> list[Any]:
     """Return the channel values that point to transcripts."""
+    check_values(values)
     return [value for value in values if isinstance(value, _TranscriptRef)]
 
 

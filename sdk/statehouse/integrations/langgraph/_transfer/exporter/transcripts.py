@@ -8,10 +8,13 @@ from typing import Final
 
 import msgspec
 from langgraph.checkpoint.serde.base import CipherProtocol
-from langgraph.checkpoint.serde.types import _TranscriptRef
 
 from statehouse import AsyncStatehouse
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized
+from statehouse.integrations.langgraph._runtime.transcript_types import (
+    _TranscriptRef,
+    check_supported,
+)
 from statehouse.integrations.langgraph._saver import transcripts
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._transfer.exporter.values import (
@@ -67,4 +70,5 @@ def _pointer_in(value: Serialized) -> _TranscriptRef | None:
         return None
     if extension.code != _POINTER_TYPE:
         return None
+    check_supported()
     return _TranscriptRef(*msgspec.msgpack.decode(extension.data))
