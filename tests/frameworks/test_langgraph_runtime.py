@@ -1,6 +1,6 @@
 """The trace and the fence know which task is running, and an unknown LangGraph is rejected.
 
-A scheduled workflow also runs this file with the oldest and the newest LangGraph.
+A scheduled workflow also runs this file with the oldest LangGraph.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-# The integration uses private parts of LangGraph, and CI pins one version. This tests the oldest
-# that the `langgraph` extra accepts, and the newest release, even if the extra excludes it.
-name: LangGraph versions
+# The integrations use private parts of their frameworks, and CI pins one version of each. This tests
+# the newest releases, even if an extra excludes them, and the oldest LangGraph that its extra accepts.
+name: Framework versions
 
 on:
   schedule:
@@ -11,19 +11,23 @@ permissions:
   contents: read
 
 jobs:
-  python:
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - name: oldest
-            packages: --no-deps langgraph==1.2.0 langgraph-checkpoint==4.1.1
-            # The other files use features of later releases.
-            tests: langgraph_runtime
-          - name: newest
-            packages: --upgrade langgraph langgraph-checkpoint langgraph-prebuilt langchain-core langmem
-            tests: langgraph_runtime langgraph.py forget_fence provenance outside_reads
-    name: python (${{ matrix.name }})
+  newest:
+    name: python (newest)
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      # Ubuntu's chromium package is a snap, so use the browser that the runner already has.
+      - run: sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)" .ci/run --full newest
+
+  oldest:
+    name: python (oldest)
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -35,8 +39,9 @@ jobs:
           python-version: "3.11"
       - run: |
           python=$(scripts/conformance --python | tail -n 1)
-          "$python" -m pip install ${{ matrix.packages }}
-      - run: scripts/conformance --ci -m "not slow" ${{ matrix.tests }}
+          "$python" -m pip install --no-deps langgraph==1.2.0 langgraph-checkpoint==4.1.1
+      # The other files use features of later releases.
+      - run: scripts/conformance --ci -m "not slow" langgraph_runtime
 
   # CI already pins the oldest LangGraph.js that the package accepts.
   typescript:
