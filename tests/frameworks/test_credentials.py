@@ -157,8 +157,10 @@ def pages(browser, client, agent):
     [
         langgraph,
         chat,
+        google_adk,
+        pydantic_ai,
         *slow([langgraph_with_a_credential_in_its_attributes, langgraph_with_large_metadata]),
-        *slow([langgraph_with_metadata_that_is_not_json, google_adk, pydantic_ai]),
+        *slow([langgraph_with_metadata_that_is_not_json]),
     ],
 )
 async def test_no_reader_shows_a_credential(

@@ -392,7 +392,6 @@ def test_images_load_on_demand_until_they_are_erased(client, agent, page, browse
     assert browser.get(image_in(thread)).status == 404
 
 
-@pytest.mark.slow
 def test_an_image_needs_the_permission_to_read_its_thread(tmp_path):
     content = [{"type": "image_url", "image_url": {"url": PICTURE_URL}}]
     with SecureCluster(tmp_path, nodes=1) as cluster:

@@ -546,7 +546,7 @@ def test_the_check_lists_where_a_text_remains_and_stores_it_nowhere(ctl, client)
     assert {event.metadata.run_id for event in erasures} == {U1.run_id}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("encode", [bytes, hexlify])
 def test_a_check_that_meets_encrypted_threads_names_them_until_they_are_accepted(
     ctl, client, encode
@@ -1119,7 +1119,7 @@ def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
     assert (threads_in(client), len(acceptances_in(client))) == (["<b>anonymous"], 2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_read_only_console_neither_offers_nor_makes_changes(url, client):
     for text in ("first", "second"):
         chat(client, "t", "u1", text)

@@ -174,7 +174,7 @@ def test_a_namespace_is_known_to_have_recorded_whatever_became_of_its_thread(cli
     assert not holders(client)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_readers_of_every_version_of_every_memory_are_found(client, monkeypatch):
     monkeypatch.setattr(requests, "_ALSO_MAX", 3)
     bot, readers = Bot(client), []
@@ -281,7 +281,7 @@ def test_a_repeat_spares_the_readers_of_a_later_value(client, bot):
         ("forget", "user_id=cyd", "--check=cyd", "--erase=cases/cyd", *CONFIRMED),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_repeat_finishes_an_interrupted_erasure(client, ctl, monkeypatch, command):
     bot = Bot(client)
     if "user_id=cyd" in command:
@@ -386,7 +386,7 @@ def test_the_console_previews_and_erases_the_requests(url, client, bot):
         assert not holders(client, "zebra")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_without_permission_the_memory_is_erased_and_the_rest_is_named(secure_cluster, capsys):
     namespace = uuid4().hex
     store_only = Grant(["read", "erase"], namespace, "store/")

@@ -213,7 +213,6 @@ def test_mcp_accepts_another_host_unless_a_browser_calls(tmp_path):
         assert gateway._replace(token="").request(path, ping, **headers).status == 401
 
 
-@pytest.mark.slow
 def test_health_follows_the_cluster_and_the_starters_certificate_is_never_used(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         (node,), file = cluster.nodes, tmp_path / "certs/admin.toml"

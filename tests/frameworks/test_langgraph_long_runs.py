@@ -238,7 +238,6 @@ async def test_a_run_does_not_reuse_chunks_that_pruning_erases(
 
 
 @both_kinds
-@pytest.mark.slow
 def test_retention_keeps_the_chunks_that_are_reused(tmp_path, monkeypatch, kind):
     async def scenario(client, trim):
         saver = StatehouseSaver(client)

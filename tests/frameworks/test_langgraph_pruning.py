@@ -280,7 +280,6 @@ async def test_expiry_reports_a_long_copy_as_erased():
         assert await client.list_agents() == []
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("long_copy")
 def test_a_write_to_a_copy_during_the_erasure_is_reported(statehouse, eraser, monkeypatch):
     erase_agent = erasure._erase_agent

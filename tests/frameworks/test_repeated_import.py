@@ -545,7 +545,6 @@ def test_production_replaces_the_copy_of_its_dump(new_source, source, ours, post
     assert ours.contents() == source.contents()
 
 
-@pytest.mark.slow
 @on_postgres
 def test_a_restored_database_becomes_the_source_but_undoes_no_erasure(
     new_source, source, ours, statehouse, postgres

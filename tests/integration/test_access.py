@@ -704,7 +704,6 @@ def test_console_shows_only_what_the_user_may_read(secure):
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
 
 
-@pytest.mark.slow
 def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_read(secure):
     grants = Grant.on("desk/openai-agents/ada", "read"), Grant.on("desk/rules", "read")
     secure.create_user("support", *grants)

@@ -231,7 +231,6 @@ def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster
     run_scenario(cluster, scenario)
 
 
-@pytest.mark.slow
 def test_retried_cancelled_commits_are_applied_exactly_once(
     fresh_cluster: StartCluster,
 ) -> None:

@@ -83,7 +83,6 @@ def test_new_member_does_not_inherit_a_corrupt_table(fresh_cluster, agent_id):
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
 
 
-@pytest.mark.slow
 def test_member_with_a_corrupt_manifest_is_avoided_and_never_called_healthy(
     fresh_cluster, agent_id, tmp_path
 ):

@@ -424,7 +424,6 @@ def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(stays_healthy, cl
     assert hello(address, **{**fields, "target_name": "n9"}).code == "wrong-name"
 
 
-@pytest.mark.slow
 def test_invalid_membership_changes_are_rejected(stays_healthy, cluster, client, fresh_cluster):
     other = fresh_cluster(nodes=1)
     with pytest.raises(MembershipError, match="only a node started with --join"):

@@ -144,7 +144,6 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
             assert list(client.integrity.verify(address=node.client_address))[-1].ok
 
 
-@pytest.mark.slow
 def test_the_extracted_text_of_an_erased_thread_leaves_every_node(tmp_path):
     secret, kept = random_letters().upper(), random_letters().upper()
 
@@ -165,7 +164,6 @@ def test_the_extracted_text_of_an_erased_thread_leaves_every_node(tmp_path):
         assert nodes_with_folded(kept) >= {"n1", "n2"}
 
 
-@pytest.mark.slow
 def test_no_file_of_any_node_holds_an_erased_value_part_vector_or_attribute(tmp_path):
     kinds = ("value", "first part", "last part", "vector", "attached vector", "attribute")
     texts = {kind: b64encode(os.urandom(96)) for kind in kinds}

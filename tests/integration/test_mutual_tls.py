@@ -114,7 +114,6 @@ def test_revoked_certificate_is_rejected_on_open_connections(tmp_path):
         eventually(lambda: not disconnected())
 
 
-@pytest.mark.slow
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
     monkeypatch.setattr(x509, "OWNER_URI_PREFIX", "spiffe://corp/")
     names = "--cert-name-patterns", "spiffe://corp/node/{node},spiffe://corp/user/{user}"

@@ -130,7 +130,6 @@ def test_single_node_fails_only_the_reads_of_a_corrupt_block(fresh_cluster, agen
     assert (result.exit_code, f"{table.name} is corrupt" in result.output) == (0, True)
 
 
-@pytest.mark.slow
 def test_a_row_that_a_read_misses_is_reported_also_after_a_restart(fresh_cluster):
     cluster = fresh_cluster(nodes=1)
     url = cluster.endpoints

@@ -139,7 +139,6 @@ def test_recovery_rejects_a_cluster_that_still_has_quorum(fresh_cluster, tmp_pat
     assert not (tmp_path / "x").exists()
 
 
-@pytest.mark.slow
 def test_removed_node_neither_starts_nor_becomes_a_new_cluster(fresh_cluster, tmp_path):
     cluster = fresh_cluster()
     cluster.stop()

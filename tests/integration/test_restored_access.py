@@ -35,7 +35,6 @@ def take_over_and_back_up(cluster):
     assert run([*options, "backup", "later.backup"]) == 0
 
 
-@pytest.mark.slow
 def test_a_new_admin_token_works_and_no_earlier_one_does(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         with cluster.client() as admin:

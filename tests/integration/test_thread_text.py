@@ -38,7 +38,6 @@ def test_short_commands_extract_and_erase_the_text_of_a_directory(tmp_path):
         assert not texts_in_files(tmp_path, {secret})
 
 
-@pytest.mark.slow
 def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
     earlier, later, backup = random_letters(), random_letters(), str(tmp_path / "backup")
     with LocalCluster(tmp_path / "old", nodes=1) as cluster, cluster.client() as client:

@@ -55,7 +55,6 @@ def write_until_failure(url):
     return keys
 
 
-@pytest.mark.slow
 def test_it_serves_reads_names_its_disk_and_stops_on_request(fresh_cluster, marker):
     cluster = fresh_cluster(nodes=1)
     node, url = cluster.node(1), cluster.endpoints
