@@ -222,6 +222,17 @@ def test_an_exact_call_for_a_tenants_user_succeeds(client):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("clue", [{"check": ["marker-2"]}, {"erase": ["cases/note"]}])
+def test_a_proposed_thread_of_another_tenant_says_so(client, clue):
+    for tenant, text in TENANTS.items():
+        write_in_run(client, tenant, ("cases",), text, tenant=tenant, user_id="1")
+    client.put("globex", "draft", "marker-2")
+    report = forget(client, **USER_1 | ACME_1 | clue, dry_run=True)
+    (why,) = [item.why for item in report.proposed if item.name == "globex"]
+    assert why.endswith("has user_id=1 with tenant=globex")
+
+
+@pytest.mark.extended
 def test_a_thread_without_a_tenant_or_with_both_vetoes_nothing(client):
     write_in_run(client, "job", ("memories", "1"), "marker-1", user_id="1")
     for tenant in ("trial", "acme"):

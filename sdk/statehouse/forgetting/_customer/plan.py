@@ -259,9 +259,10 @@ class Planner:
         return sorted(others)
 
     async def _other_tenants(self, version: MemoryVersion) -> list[User]:
-        """Return who else wrote a version that has the customer's id, such as `tenant=globex`.
+        """Return the other tenants in which the customer's id wrote a version, as `tenant=globex`.
 
-        A version records no tenant, so only its thread can say, for as long as that is stored.
+        A version records its user's id, but no tenant. So this reads the thread that wrote it, and
+        finds nothing once that thread has been erased or trimmed.
         """
         others = []
         if self._threads.may_name_tenant:
@@ -469,8 +470,8 @@ class Planner:
             with self._noting_denial(), suppress(NotFoundError):
                 dry_run = await self._dry_run(Item("thread", address))
                 if dry_run.key_count:
-                    users = describe_users(await self._threads.users_of(agent_id))
-                    self._propose("thread", address, why=f"it wrote {memory.name}, and has {users}")
+                    owner = await self._threads.describe_owner(agent_id)
+                    self._propose("thread", address, why=f"it wrote {memory.name}, and has {owner}")
 
     async def _propose_findings(self, occurrences: Iterable[Occurrence]) -> None:
         """Propose the threads and memories that have a checked text, and are not yet items."""
@@ -493,8 +494,7 @@ class Planner:
         for item in sorted(found, key=lambda item: item.address):
             why = finding_of(item.address, found[item]).summary
             if item.kind == "thread":
-                users = await self._threads.users_of(item.address.agent_id)
-                why += f", and it has {describe_users(users)}"
+                why += f", and it has {await self._threads.describe_owner(item.address.agent_id)}"
             elif item.kind == "requests":
                 why += "; erasing this thread's requests keeps its conversation"
             # If the request has erased it before, the text was written there since.

@@ -249,6 +249,17 @@ class ThreadSelector:
         history = await self.history_of(agent_id)
         return users_in(history.values)
 
+    async def describe_owner(self, agent_id: str) -> str:
+        """Say whose a thread is, for the operator who has to decide about it.
+
+        With a tenant in the filter, another tenant is named too. `user_id=7` alone would look like
+        the customer's own thread, and `user_id=7 with tenant=globex` does not.
+        """
+        users = describe_users(await self.users_of(agent_id))
+        if self.may_name_tenant and (tenants := await self.other_tenants_of(agent_id)):
+            return f"{users} with {describe_users(tenants)}"
+        return users
+
     async def other_customers_of(self, agent_id: str) -> list[User]:
         """Return whom a thread has belonged to, except the customer that the filter names."""
         values = (await self.history_of(agent_id)).values
