@@ -24,7 +24,9 @@ MAY_BE_EMPTY = {
     "statehousectl find": {"--prefix", "--cursor"},
     "statehousectl keys": {"--prefix", "--after", "--delimiter"},
     "statehousectl memory list": {"path", "--prefix", "--after"},
-    "statehousectl search": {"--prefix"},
+    "statehousectl replay": {"--run"},
+    "statehousectl search": {"query", "--prefix"},
+    "statehousectl verify": {"--agent"},
     "statehousectl watch": {"agent", "--prefix"},
     # The empty value is data, or means "none".
     "statehousectl threads": {"--cursor", "--path", "--answer-tools"},
@@ -32,8 +34,9 @@ MAY_BE_EMPTY = {
     "statehousectl create": {"value"},
     "statehousectl put": {"value"},
     "statehousectl memory repair": {"--with"},
-    "statehousectl console": {"--public-url", "--trace-url"},
-    "statehousectl serve": {"--public-url", "--trace-url"},
+    "statehousectl backup create": {"--node"},
+    "statehousectl console": {"--actor", "--public-url", "--trace-url"},
+    "statehousectl serve": {"--actor", "--public-url", "--trace-url"},
     # These select which tests are run.
     "scripts/conformance": {"-m"},
     "scripts/faults/chaos.py": {"--mutant", "--only"},
@@ -175,7 +178,7 @@ def accepted_slips(command):
         for other in command.options:
             spellings = [other]
             if other in command.value_options:
-                spellings.append(f"{other}=1" if other.startswith("--") else f"{other}1")
+                spellings.append(f"{other}=1" if other.startswith("--") else f"{other}json")
             for word in spellings:
                 if not command.refuses_as_value(option, word):
                     yield f"{option} {word}"

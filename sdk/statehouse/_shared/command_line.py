@@ -7,7 +7,7 @@ and click would take the second option for the reason. With quotes, it is an emp
 So every empty value is refused, unless the parameter's type is a `MayBeEmpty`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import click
@@ -52,11 +52,11 @@ class Command(click.Command):
             if word not in options or options[word].is_flag or options[word].count:
                 continue
             value = next(words, "")
-            if _option_name(value) in options:
+            if next_option := _option_in(value, options):
                 joined = f"{word}={value}" if word.startswith("--") else f"{word}{value}"
                 raise click.UsageError(
-                    f"{word} needs a value, but is followed by the option {_option_name(value)};"
-                    f" nothing was done. Is a shell variable unset? If you mean that value, write"
+                    f"{word} needs a value, but is followed by the option {next_option}; nothing"
+                    " was done. Is a shell variable unset? If you mean that value, write"
                     f" {joined!r}.",
                     ctx,
                 )
@@ -87,6 +87,24 @@ def _shown_name(parameter: click.Parameter) -> str:
     return parameter.human_readable_name.strip("[].")  # Such as "[NAME=VALUE]...".
 
 
-def _option_name(word: str) -> str:
-    """Return the option that a word could be: `--at` for `--at=7`, and `-o` for `-ojson`."""
-    return word.partition("=")[0] if word.startswith("--") else word[:2]
+def _option_in(word: str, options: Mapping[str, click.Option]) -> str | None:
+    """Return the option that a word would be read as: `--at` for `--at=7`, `-o` for `-ojson`."""
+    if word.startswith("--"):
+        name = word.partition("=")[0]
+        # Whoever writes --dry-run expects no change, even from a command that lacks that option.
+        return name if name in options or name == "--dry-run" else None
+
+    name, joined_value = word[:2], word[2:]
+    option = options.get(name)
+    if option is None:
+        return None
+    # A text or a random id may merely begin like a short option, as "-hotfix" and "-oQx9" do.
+    if joined_value and not _accepts(option, joined_value):
+        return None
+    return name
+
+
+def _accepts(option: click.Option, value: str) -> bool:
+    if isinstance(option.type, click.Choice):
+        return value in option.type.choices
+    return not option.is_flag

@@ -51,6 +51,7 @@ def _server_options(function: Function) -> Function:
         ),
         click.option(
             "--actor",
+            type=TEXT_OR_EMPTY,
             help="Actor for the writes of a console without logins. Defaults to your login name.",
         ),
         click.option("--access-log", is_flag=True, help="Log each request to standard error."),

@@ -53,6 +53,19 @@ def test_other_values_may_begin_with_a_dash(ctl, client):
     assert ctl("increment", "a", "n", "-5", "--reason", "-5").code == 0
 
 
+@pytest.mark.parametrize("text", ["-old value was wrong", "-hotfix", "-oQx9_random-id"])
+def test_a_value_may_begin_like_a_short_option(ctl, client, text):
+    assert ctl("put", "a", "k", "1", "--reason", text).code == 0
+    assert [event.metadata.reason for event in client.replay("a")] == [text]
+
+
+def test_dry_run_is_no_reason_for_a_command_without_a_dry_run(ctl, client, crm):
+    client.retention.set(agents="loan")
+    assert ctl("retention", "delete", "--agents", "loan", "--reason", "--dry-run").code == 2
+    assert ctl("remove-agent", "crm", "--reason", "--dry-run").code == 2
+    assert (client.retention.list(), crm()) == ([RetentionRule("loan")], CUSTOMERS)
+
+
 def test_a_double_dash_as_a_value_does_not_end_the_check(ctl, crm):
     result = ctl("erase", "crm", "--prefix", "--", "--reason", "--dry-run")
     assert "--reason needs a value" in result.err
