@@ -74,7 +74,8 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(setting.default, bool):
             attributes = {"is_flag": True, "flag_value": True}
         elif getattr(defaults, setting.name) in ("", {}):
-            # An empty value turns off what the environment or the file has set.
+            # This setting is off by default. An empty value turns it off again if the environment
+            # or the file has set it.
             attributes = {"type": TEXT_OR_EMPTY}
         command = click.option(
             setting.metadata["flag"],

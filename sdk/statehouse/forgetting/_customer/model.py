@@ -360,7 +360,8 @@ class RecordedRequests(Model):
         failures: For each thread whose requests remain, why they do.
         kept: The threads whose requests the operator has decided to keep.
         is_incomplete: Whether there may be further threads, which the caller may not read.
-        namespace_has_recorded: Whether any thread has recorded, so that readers were looked for.
+        namespace_has_recorded: Whether any thread of the namespace has recorded a request. If none
+            has, the threads that read the memories were not looked for.
     """
 
     threads: tuple[str, ...] = ()

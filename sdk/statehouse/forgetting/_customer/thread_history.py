@@ -130,10 +130,10 @@ class ThreadHistory:
         return False
 
     def values_instead_of(self, wanted: Labels) -> list[tuple[str, str]]:
-        """Return its values of the wanted names for which it has never had the wanted value.
+        """Return the metadata in which the thread has always differed from `wanted`, users aside.
 
-        For `tenant=acme`, that may be `[("tenant", "globex")]`. It is empty for a thread without a
-        tenant, and for one that has had both.
+        If `tenant=acme` is wanted, a thread of globex gives `[("tenant", "globex")]`. A thread that
+        has no tenant gives nothing, and so does one that has had both tenants.
         """
         pairs = []
         for name, (wanted_value,) in self._without_users(wanted).metadata.items():
