@@ -47,7 +47,7 @@ SECTIONS: Final = {
     "rewording": "the same on a bot that rewords, with each judge; downloads that model too",
     "real_model": "the same on a small corpus that a real model wrote; needs no model",
     "trace": "the time of tracing a wrong answer among 10,000 threads of one turn",
-    "forget": "the calls and the CPU time of forgetting a customer, among 2,000 threads",
+    "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",

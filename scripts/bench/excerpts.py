@@ -16,7 +16,7 @@ FIGURES: Final = {
     "memories": ".*",
     "chat_history": ".*",
     "importing": ".*",
-    "forget": ".*, node CPU: .*",
+    "forget": ".*, (node CPU|bytes written): .*",
     "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",
     "poisoning": "Attack.*: traces that find the origin|Repair: poisoned memories left",

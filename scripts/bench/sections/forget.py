@@ -7,11 +7,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
 
+import psutil
 from langchain_core.language_models import FakeListChatModel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore
@@ -20,10 +22,10 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from scripts.bench import checkout, machine
 from scripts.bench.loads import support_threads
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import Run
+from scripts.bench.run import Run, log
 from scripts.bench.servers.base import copy_directory
 from scripts.bench.servers.statehouse import SingleNode
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, Statehouse, StatehouseError, forgetting
 
 ROUNDS: Final = 1
 CONCURRENT_RUNS: Final = 25
@@ -162,7 +164,98 @@ def _measure_recorded_requests(run: Run) -> Iterator[Row]:
     yield Row.single(f"{name}: calls", "calls", node.calls() - calls)
 
 
+def _write_short_threads(directory: Path, count: int) -> None:
+    """Write threads of three turns. Every fourth records its requests."""
+    with SingleNode(directory) as node, Statehouse(node.url, timeout=60) as client:
+        store = StatehouseStore(client)
+        store.put(("faq",), "refunds", {"text": "Refunds take 30 days."})
+        plain, recording = (
+            support_threads.SupportBot(StatehouseSaver(client, record_requests=records), store)
+            for records in (False, True)
+        )
+
+        def converse(number: int) -> None:
+            bot = recording if number % 4 == 0 else plain
+            for turn in range(3):
+                bot.take_turn(number, turn)
+
+        log(f"writing {count:,} threads")
+        with ThreadPoolExecutor(support_threads.CONCURRENT_RUNS) as pool:
+            list(pool.map(converse, range(count)))
+
+
+def _customer(user: str) -> forgetting.Customer:
+    return {
+        "metadata": {"user_id": user},
+        "memories": [("memories", user)],
+        "check": [f"{user}@example.org"],
+        "reason": "test",
+    }
+
+
+def _forget_all(client: Statehouse, users: list[str]) -> None:
+    for result in forgetting.forget_many(client, map(_customer, users)):
+        if isinstance(result, Exception):
+            raise result
+
+
+def _sample_batch(directory: Path, users: list[str]) -> dict[str, float]:
+    with support_threads.idle_copy(directory) as node, Statehouse(node.url, timeout=300) as client:
+        # The first request builds an index, whose cost would flatter the ratio.
+        forgetting.forget(client, metadata={"user_id": "nobody"}, dry_run=True)
+        clock, process = machine.cpu_clock(node.pids), psutil.Process(node.leader_pid())
+        before_s, before_bytes = clock(), process.io_counters().write_bytes
+        _forget_all(client, users)
+        support_threads.wait_until_idle(node)
+        written_bytes = process.io_counters().write_bytes - before_bytes
+        return {"node CPU": clock() - before_s, "bytes written": written_bytes / 1e6}
+
+
+def _failed_commits_beside_batch(directory: Path, users: list[str]) -> float:
+    """Return how many memories another client fails to write meanwhile, at up to 20 a second."""
+    with (
+        support_threads.idle_copy(directory) as node,
+        Statehouse(node.url, timeout=300) as client,
+        Statehouse(node.url) as other,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        batch, store = pool.submit(_forget_all, client, users), StatehouseStore(other)
+        commit_count = failure_count = 0
+        while not batch.done():
+            commit_count += 1
+            try:
+                store.put(("memories", "bystander"), "note", {"number": commit_count})
+            except StatehouseError:
+                failure_count += 1
+            time.sleep(0.05)
+        batch.result()
+        log(f"{failure_count:,} of {commit_count:,} commits failed beside the batch")
+        return failure_count
+
+
+def _measure_batch(run: Run) -> Iterator[Row]:
+    thread_count, customer_count = (18, 4) if run.quick else (2500, 50)
+    directory = run.directory / "batch"
+    _write_short_threads(directory, thread_count)
+    step = thread_count // 3 // customer_count
+    users = [f"u{number * step}" for number in range(customer_count)]
+
+    baseline = "one customer"
+    samplers = {
+        STATEHOUSE: partial(_sample_batch, directory, users),
+        baseline: partial(_sample_batch, directory, users[:1]),
+    }
+    samples = run.paired(samplers, at_full_load=True)
+    name = f"Forget {customer_count} customers among {thread_count:,} threads"
+    for metric, unit in (("node CPU", "s"), ("bytes written", "MB")):
+        row_name = f"{name}, {metric}: one batch, with a check each"
+        yield Row(row_name, unit, samples[metric], Target(5, baseline))
+    failures = _failed_commits_beside_batch(directory, users)
+    yield Row.single(f"{name}: another client's failed commits", "commits", failures, Target(0))
+
+
 def measure(run: Run) -> Iterator[Row]:
     yield from _measure_cpu(run)
+    yield from _measure_batch(run)
     yield from _measure_calls(run)
     yield from _measure_recorded_requests(run)

@@ -1,10 +1,10 @@
 """Permanently erases a customer's threads and memories, as `statehousectl forget` does.
 
-`forget` takes a client first. With a `Statehouse` it returns its result; with an
-`AsyncStatehouse`, await it.
+`forget` and `forget_many` take a client first. With a `Statehouse` they return their result; with
+an `AsyncStatehouse`, await them.
 """
 
-from statehouse.forgetting._api import forget
+from statehouse.forgetting._api import Customer, forget, forget_many
 from statehouse.forgetting._results import ForgetIncompleteError, Item, Report
 
-__all__ = ["ForgetIncompleteError", "Item", "Report", "forget"]
+__all__ = ["Customer", "ForgetIncompleteError", "Item", "Report", "forget", "forget_many"]

@@ -1,21 +1,39 @@
-"""The public `forget`: checks a program's arguments, and runs `_customer/procedure.py`."""
+"""The public calls, which check a program's arguments and run `_customer/procedure.py`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, TypedDict
 
 from statehouse.conversations._decoding.tagging import as_label
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.clients import for_both_clients
-from statehouse.errors import InvalidRequestError
+from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.forgetting._customer.model import Request
 from statehouse.forgetting._results import ForgetIncompleteError, Report, public_report
 from statehouse.integrations.langgraph._format import store_layout
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
+    from statehouse.forgetting._customer.batch import Job
+
+_MEMORIES_ADVICE: Final = 'memories must be a list of tuples, such as [("memories", "u217")]'
+
+
+class Customer(TypedDict, total=False):
+    """One customer of `forget_many`. Each key is the argument of `forget` with that name."""
+
+    metadata: Mapping[str, str | int | float | bool] | None
+    tags: Iterable[str]
+    memories: Iterable[tuple[str, ...] | str]
+    check: Iterable[str]
+    erase: Iterable[str]
+    keep: Iterable[str]
+    include_shared: bool
+    accept: Mapping[str, int] | None
+    reason: str
+    actor: str
 
 
 @for_both_clients
@@ -86,41 +104,127 @@ async def forget(
         StatehouseError: No report could be made, as when the cluster is unavailable. Part of the
             data may be erased.
     """
+    customer: Customer = {
+        "metadata": metadata,
+        "tags": tags,
+        "memories": memories,
+        "check": check,
+        "erase": erase,
+        "keep": keep,
+        "include_shared": include_shared,
+        "accept": accept,
+        "reason": reason,
+        "actor": actor,
+    }
+    (result,) = await forget_many(client, [customer], dry_run=dry_run, timeout=timeout)
+    if isinstance(result, StatehouseError):
+        raise result
+    return result
+
+
+@for_both_clients
+async def forget_many(
+    client: AsyncStatehouse,
+    customers: Iterable[Customer],
+    /,
+    *,
+    dry_run: bool = False,
+    timeout: float | timedelta = 600.0,
+    on_progress: Callable[[str], object] | None = None,
+) -> list[Report | StatehouseError]:
+    """Forget many customers at once, for far less than a `forget` for each would cost. Provisional.
+
+    They share the search for their texts, the scan for the readers of their memories, and the wait
+    for the disks. It erases nothing that those calls, made in this order, would spare. The reports
+    are read at the end, so a check may pass because another customer of the batch was erased.
+    After a crash or a cancellation, make the same call again.
+
+    **A customer's error is returned, not raised**, and stops no other. So look at every result.
+
+    Args:
+        client: A client that may read and erase its whole namespace.
+        customers: For each customer, a dict of the arguments of `forget`, such as
+            `{"metadata": {"user_id": "u217"}, "reason": "request 4711"}`.
+        dry_run: Only report what `forget` would erase and leave for each, if they were alone.
+        timeout: As for `forget`.
+        on_progress: Called often, with a line of text that describes the current step. It may name
+            a thread or a memory.
+
+    Returns:
+        For each customer, in order, the report that `forget` would return or the error that it
+        would raise. Once the cluster no longer answers, all remaining customers get an error.
+
+    Raises:
+        InvalidRequestError: `customers`, `timeout` or `on_progress` is invalid. Nothing was erased.
+    """
     # Not at the top, because the command line must show its help without loading gRPC.
-    from statehouse.forgetting._customer import procedure
+    from statehouse.forgetting._customer.batch import Job
+    from statehouse.forgetting._customer.procedure import Procedure
 
-    request = Request(
-        ThreadFilter(where=_conditions(metadata or {}), tag=_strings(tags, "tags")),
-        memories=tuple(_memory_name(memory) for memory in memories),
-        include_shared=include_shared,
-        erase=frozenset(_strings(erase, "erase")),
-        keep=frozenset(_strings(keep, "keep")),
-        checks=_strings(check, "check"),
-        accept=_counts(accept or {}),
-    )
-    request.check_reason(reason, actor)
+    if isinstance(customers, str | Mapping) or not isinstance(customers, Iterable):
+        raise _invalid("customers must be a list of dicts, each with the arguments of forget")
+    if on_progress is not None and not callable(on_progress):
+        raise _invalid("on_progress must be a function")
     wait_s = _seconds(timeout)
-    now = datetime.max.replace(tzinfo=UTC)  # Only an age in the filter would use it.
 
-    if dry_run:
-        plan = await procedure.preview(client, request, now, _ignore_progress)
-        return public_report(plan, plan.expected_problems)
-    if not isinstance(reason, str) or not reason.strip():
-        raise _invalid('pass a reason to record, such as reason="request 4711"')
-    outcome = await procedure.forget(
-        client,
-        request,
-        now,
-        _ignore_progress,
-        confirmed=None,
-        wait_s=wait_s,
-        actor=actor,
-        reason=reason,
+    entries: list[Job | InvalidRequestError] = []
+    for customer in customers:
+        try:
+            request = _request(customer)
+            actor, reason = _actor_and_reason(customer, request, dry_run=dry_run)
+        except InvalidRequestError as error:
+            entries.append(error)
+        else:
+            entries.append(Job(request, actor=actor, reason=reason))
+
+    jobs = [entry for entry in entries if isinstance(entry, Job)]
+    now = datetime.max.replace(tzinfo=UTC)  # Only an age in the filter would use it.
+    procedure = Procedure(client, jobs, now, on_progress or _ignore_progress)
+    await (procedure.preview() if dry_run else procedure.forget(wait_s=wait_s))
+    return [_result(entry, dry_run) if isinstance(entry, Job) else entry for entry in entries]
+
+
+def _request(customer: Customer) -> Request:
+    if not isinstance(customer, Mapping):
+        raise _invalid("a customer must be a dict with the arguments of forget")
+    # A mistyped `check` would otherwise let the request succeed without one.
+    for name in customer:
+        if name not in Customer.__optional_keys__:
+            raise _invalid(f"a customer has no argument {name!r}")
+    memories = customer.get("memories", ())
+    if not isinstance(memories, Iterable):
+        raise _invalid(_MEMORIES_ADVICE)
+    return Request(
+        ThreadFilter(
+            where=_conditions(customer.get("metadata") or {}),
+            tag=_strings(customer.get("tags", ()), "tags"),
+        ),
+        memories=tuple(_memory_name(memory) for memory in memories),
+        include_shared=customer.get("include_shared", False),
+        erase=frozenset(_strings(customer.get("erase", ()), "erase")),
+        keep=frozenset(_strings(customer.get("keep", ()), "keep")),
+        checks=_strings(customer.get("check", ()), "check"),
+        accept=_counts(customer.get("accept") or {}),
     )
-    report = public_report(outcome, outcome.problems)
-    if report.problems:
-        raise ForgetIncompleteError(report)
-    return report
+
+
+def _actor_and_reason(customer: Customer, request: Request, *, dry_run: bool) -> tuple[str, str]:
+    actor, reason = customer.get("actor") or "", customer.get("reason") or ""
+    if not isinstance(reason, str) or not (dry_run or reason.strip()):
+        raise _invalid('pass a reason to record, such as reason="request 4711"')
+    if not isinstance(actor, str):
+        raise _invalid("actor must be a string")
+    request.check_reason(reason, actor)
+    return actor, reason
+
+
+def _result(job: Job, dry_run: bool) -> Report | StatehouseError:
+    if job.error is not None:
+        return job.error
+    if dry_run:
+        return public_report(job.report, job.report.expected_problems)
+    report = public_report(job.report, job.report.problems)
+    return ForgetIncompleteError(report) if report.problems else report
 
 
 def _conditions(metadata: Mapping[str, object]) -> tuple[str, ...]:
@@ -143,7 +247,7 @@ def _memory_name(memory: tuple[str, ...] | str) -> str:
         return store_layout.namespace_name(_strings(memory, "a memory's labels"))
     # Taken as two names, `memories=("memories", "u217")` would name every customer's memories.
     if "/" not in memory:
-        raise _invalid('memories must be a list of tuples, such as [("memories", "u217")]')
+        raise _invalid(_MEMORIES_ADVICE)
     return memory
 
 

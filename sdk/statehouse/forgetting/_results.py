@@ -43,7 +43,8 @@ class Report(Model):
         problems: Why the request has not succeeded, in words. Empty if it has. After a dry run,
             the problems that would remain once `selected` is erased.
         erased: What reads back as empty, including what earlier calls with this filter erased.
-        selected: What is yet to be erased. Except in a dry run, it was written during the call.
+        selected: What is yet to be erased. Except in a dry run, it was written during the call, or
+            it was shared with a customer whom the same call has forgotten.
         proposed: What may be the customer's. Pass each name in `erase=` or `keep=`.
         shared: Threads that are someone else's too. Pass `include_shared=True`, or `keep=`.
         kept: What `keep=` has kept.

@@ -7,7 +7,7 @@ A stored version never gains a text, so all history has to be read only once for
 to date again, it is enough to search the places that had a text, and whatever was committed since.
 """
 
-import json
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
+from statehouse._text_matching import letters_and_digits
 from statehouse.forgetting._customer.model import (
     Address,
     Check,
@@ -27,6 +28,9 @@ from statehouse.forgetting._customer.model import (
 from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
 from statehouse.models.text_matches import TextMatches, TextPlace, Unsearchable
+
+_NUMBER: Final = re.compile(r"e*[0-9][0-9e]*")
+"""What the node takes for a part of a number, such as `1.5e3` without its punctuation."""
 
 _PLACE_DESCRIPTIONS: Final = {
     "value": "a value",
@@ -81,12 +85,31 @@ class SearchResult:
         """Count a version once, even if it was replaced between two searches that met it."""
         self.unsearchable.add(replace(version, is_current=False))
 
+    def only(self, numbers: Sequence[int]) -> "SearchResult":
+        """Return the result for the texts with these numbers, which are counted from 1 again."""
+        new_numbers = defaultdict(list)
+        for new_number, number in enumerate(numbers, start=1):
+            new_numbers[number].append(new_number)
+        occurrences = set()
+        for occurrence in self.occurrences:
+            for new_number in new_numbers.get(occurrence.text_number, ()):
+                occurrences.add(replace(occurrence, text_number=new_number))
+        return replace(self, occurrences=occurrences)
+
+
+def has_number(texts: Iterable[str]) -> bool:
+    """Return whether a text is a number. A search for one counts every pickle as unsearchable."""
+    return any(_NUMBER.fullmatch(letters_and_digits(text)) for text in texts)
+
 
 class Search:
-    """The search of one request, which its previews and its proof share. It keeps no text."""
+    """A search that the previews and the proof of some requests share. It keeps no text."""
 
     def __init__(self) -> None:
-        self._subject = b""
+        self._location = ("", "")
+        self._numbers: dict[bytes, int] = {}
+        """The number of each text in `_result`, by its digest."""
+        self._had_number = False
         self._result = SearchResult()
 
     async def run(
@@ -101,7 +124,8 @@ class Search:
 
         Args:
             client: The client.
-            texts: Without any, the node is not asked. Other texts than last time start anew.
+            texts: Without any, the node is not asked. With one that the last run lacked, the search
+                starts anew.
             progress: Receives the current step.
             erased: What was erased since the last run. Unsearchable values are looked at again
                 only there and in forks, because every thread may have some.
@@ -109,14 +133,18 @@ class Search:
         if not texts:
             return SearchResult()
         head = await client.head()
-        subject = sha256(json.dumps([head.cluster_id, client.namespace, *texts]).encode()).digest()
+        location = head.cluster_id, client.namespace
+        digests = [sha256(text.encode(errors="surrogatepass")).digest() for text in texts]
         reader = _Reader(client, texts, progress, SearchResult(through=head.commit_ts))
+        is_known = location == self._location and self._numbers.keys() >= set(digests)
         # A limited search is repeated, since the caller may have been given the permission.
-        if subject == self._subject and not self._result.is_limited:
-            await reader.update(self._result, erased)
+        if is_known and not self._result.is_limited and has_number(texts) == self._had_number:
+            earlier = self._result.only([self._numbers[digest] for digest in digests])
+            await reader.update(earlier, erased)
         else:
             await reader.read(prefer_follower=True)
-        self._subject, self._result = subject, reader.result
+        self._location, self._result, self._had_number = location, reader.result, has_number(texts)
+        self._numbers = {digest: number for number, digest in enumerate(digests, start=1)}
         return reader.result
 
 

@@ -15,7 +15,7 @@ keeps changing is therefore treated differently, but is still never erased unexa
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from statehouse import AsyncLease, AsyncStatehouse
 from statehouse._bridge import erase_examined
@@ -25,6 +25,7 @@ from statehouse.errors import (
     PermissionDeniedError,
     StatehouseError,
 )
+from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
 from statehouse.forgetting._customer.model import Address, Item, ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
@@ -62,7 +63,7 @@ class Attempt:
 
 
 class Eraser:
-    """Erases the items of one request. Leaving its `async with` block releases its claims."""
+    """Erases the items of one request. Call `release_claims` at the end."""
 
     def __init__(
         self,
@@ -78,10 +79,8 @@ class Eraser:
         self._conflicts: Counter[Address] = Counter()
         self._claims = AsyncExitStack()
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
+    async def release_claims(self) -> None:
+        """Let the writers of the busy threads that were not erased go on."""
         await self._claims.aclose()
 
     async def erase(self, items: list[Item], *, examined_at: int) -> list[Item]:
@@ -132,10 +131,12 @@ class Eraser:
 
     async def _commit(self, item: Item, examined_at: int, *, is_busy: bool) -> ErasureStatus:
         address = item.address
-        metadata = self._metadata | {"extra": erasure_extra(item)}
+        metadata: dict[str, Any] = self._metadata | {"extra": erasure_extra(item)}
         # Recorded requests are erased whoever made them, so a change decides nothing.
         if item.kind == "requests":
             return await self._client.erase(**address.erase_scope(), timeout=0, **metadata)
+        if address.is_in_store and address.prefix:
+            examined_at = await self._unwritten_through(address, examined_at)
         try:
             return await erase_examined(
                 self._client,
@@ -148,8 +149,21 @@ class Eraser:
         except ConflictError:
             if _is_removed(item) or not is_busy:
                 raise
-        examined_versions = address.erase_scope() | {"before": examined_at + 1}
-        return await self._client.erase(**examined_versions, timeout=0, **metadata)
+        before = examined_at + 1
+        return await self._client.erase(
+            **address.erase_scope(), before=before, timeout=0, **metadata
+        )
+
+    async def _unwritten_through(self, namespace: Address, examined_at: int) -> int:
+        """Return the latest commit if a memory namespace has no newer value, else `examined_at`.
+
+        For the node, every erasure in an agent changes all its ranges. Without this, the erasure of
+        `memories/u1` would make the next customer of a batch plan again for `memories/u2`.
+        """
+        head = await self._client.head()
+        versions = await memories.readable_versions(self._client, namespace)
+        was_written = any(version.commit_ts > examined_at for version in versions)
+        return examined_at if was_written else head.commit_ts
 
     async def _try_claim(self, agent_id: str) -> None:
         """Stop an agent's writers, unless it is claimed already or the caller may not write it."""

@@ -636,7 +636,8 @@ class Report:
         problems = []
         if selected := self.having("selected"):
             problems.append(
-                f"{len(selected):,} item(s) were written after the preview; repeat the request"
+                f"{len(selected):,} item(s) were written after the preview, or are no longer"
+                " shared; repeat the request"
             )
         return problems + self.expected_problems
 

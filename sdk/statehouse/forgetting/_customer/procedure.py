@@ -38,6 +38,12 @@ that links threads and memories stays too. So a repeat after a crash, or after s
 same items, and makes the same proposals. The exception is a selection that has a checked text,
 which must enter no hash.
 
+The procedure takes a *batch* of customers through each phase in turn (`batch.py`), and one customer
+is a batch of one. They share what grows with the store: the check, the scan for readers, and the
+wait for the disks. All are planned before any is erased, because a node rewrites its files once for
+erasures that follow each other closely. If an earlier customer's erasure may have changed a plan,
+that plan is read again when its turn comes, so the order decides as it would for separate calls.
+
 Whatever has to look at all agents is a query in the node. The check reads other customers' data
 once for a request, and the gaps are counted from what was first written without a user.
 See docs/design/data-lifecycle.md#forgetting-a-customer.
@@ -47,6 +53,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
@@ -61,11 +68,13 @@ from statehouse.errors import (
     StatehouseError,
 )
 from statehouse.forgetting._customer import check, gaps, memories, requests
-from statehouse.forgetting._customer.erasing import Attempt, Eraser
+from statehouse.forgetting._customer.batch import Batch, Job
+from statehouse.forgetting._customer.erasing import Eraser
 from statehouse.forgetting._customer.model import (
     REQUESTS_GROUP,
     UNREADABLE,
     Address,
+    Coverage,
     Item,
     ProgressCallback,
     RecordedRequests,
@@ -74,7 +83,6 @@ from statehouse.forgetting._customer.model import (
     requests_of,
 )
 from statehouse.forgetting._customer.plan import Planner
-from statehouse.forgetting._failures import interruption
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"
@@ -105,18 +113,9 @@ async def preview(
             the customer's own.
         NotFoundError: The request names only memories, and one of them never existed.
     """
-    client = client.with_options(stale=False)
-    await require_one_cluster(client)
-    found = await (search or check.Search()).run(client, request.checks, progress)
-    plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
-    await _reject_ineffective_decisions(client, plan)
-    selected = plan.having("selected")
-    recorded = await _find_requests(client, plan, plan.having("erased"), selected, progress)
-    plan = _add_requests(plan, recorded)
-    assume_erased = selected + [requests_of(thread) for thread in plan.requests.threads]
-    plan = _without_proposals_of(plan, assume_erased)
-    plan = _add_check(plan, found, assume_erased=assume_erased)
-    return await _add_gaps(client, plan, progress)
+    job = Job(request)
+    await Procedure(client, [job], now, progress, search=search).preview()
+    return job.result()
 
 
 @for_both_clients
@@ -152,104 +151,291 @@ async def forget(
             was erased until then. Repeating the request continues it.
     """
     request.check_reason(reason, actor)
-    client = client.with_options(stale=False)
-    await require_one_cluster(client)
-    run_id = request.run_id if request.may_store_run_id else ""
-    metadata = {"actor": actor, "reason": reason, "run_id": run_id}
+    job = Job(request, actor=actor, reason=reason, confirmed=confirmed)
+    await Procedure(client, [job], now, progress, search=search).forget(wait_s=wait_s)
+    return job.result()
 
-    # What a search finds is only proposed, so this one matters only if a proposal is accepted.
-    search = search or check.Search()
-    found = await search.run(client, request.checks if request.erase else (), progress)
-    attempt = Attempt()
 
-    async def read_plan() -> Report:
-        head = await client.head()
-        report = await Planner(client, request, progress).read(
-            now, occurrences=found.occurrences, just_erased=attempt.erasures
+class Procedure:
+    """Previews or forgets a batch of customers, once. Each job gets its report or its error."""
+
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        jobs: Sequence[Job],
+        now: datetime,
+        progress: ProgressCallback,
+        *,
+        search: check.Search | None = None,
+    ) -> None:
+        self._client = client.with_options(stale=False)
+        self._batch = Batch(self._client, jobs, progress)
+        self._now = now
+        # A search for a number counts more values as unsearchable, which must not fail the
+        # customers who check none. So those have a search of their own.
+        self._searches = {kind: search or check.Search() for kind in (False, True)}
+        self._erased: list[Item] = []
+        """What the batch has erased so far, or may have."""
+        self._early_errors: dict[Job, StatehouseError] = {}
+
+    async def preview(self) -> None:
+        """Report what each job would erase and leave, if it were the only one."""
+        await self._batch.together(self._require_one_cluster)
+        await self._search(self._find_texts)
+        await self._batch.each(self._plan)
+        await self._batch.each(partial(self._find_versions, is_preview=True))
+        await self._batch.together(self._find_readers)
+        await self._batch.each(self._complete_preview)
+
+    async def forget(self, *, wait_s: float) -> None:
+        """Erase what is selected, wait up to `wait_s` for the disks, and read back what is left."""
+        await self._batch.together(self._require_one_cluster)
+        await self._search(self._find_texts_for_decisions)
+        await self._batch.each(self._plan_early)
+        await self._batch.each(self._erase_items)
+
+        await self._batch.each(self._find_versions)
+        await self._batch.together(self._find_readers)
+        await self._batch.each(self._find_requests)
+        await self._batch.each(self._erase_requests)
+        await self._batch.together(partial(self._wait_for_disks, wait_s=wait_s))
+
+        await self._search(self._find_remaining_texts)
+        await self._batch.each(self._verify)
+        await self._batch.each(partial(self._erase_verdicts, wait_s=wait_s))
+        await self._batch.each(self._record_acceptance)
+
+    async def _require_one_cluster(self, _jobs: list[Job], _progress: ProgressCallback) -> None:
+        await require_one_cluster(self._client)
+
+    # -- Searching for the texts -------------------------------------------------------------------
+
+    async def _search(
+        self, phase: Callable[[list[Job], ProgressCallback], Awaitable[None]]
+    ) -> None:
+        """Run a phase for the jobs of each search."""
+
+        def uses(has_number: bool, job: Job) -> bool:
+            return bool(job.request.checks) and check.has_number(job.request.checks) == has_number
+
+        for has_number in self._searches:
+            await self._batch.together(phase, where=partial(uses, has_number))
+
+    async def _find_texts(
+        self, jobs: list[Job], progress: ProgressCallback, *, erased: Collection[Address] = ()
+    ) -> None:
+        texts = list(dict.fromkeys(text for job in jobs for text in job.request.checks))
+        search = self._searches[check.has_number(texts)]
+        found = await search.run(self._client, texts, progress, erased=erased)
+        numbers = {text: number for number, text in enumerate(texts, start=1)}
+        for job in jobs:
+            job.found = found.only([numbers[text] for text in job.request.checks])
+
+    async def _find_texts_for_decisions(self, jobs: list[Job], progress: ProgressCallback) -> None:
+        # What a search finds is only proposed, so this one matters only if a proposal is accepted.
+        if any(job.request.erase for job in jobs):
+            await self._find_texts(jobs, progress)
+        for job in jobs:
+            if not job.request.erase:
+                job.found = check.SearchResult()
+
+    async def _find_remaining_texts(self, jobs: list[Job], progress: ProgressCallback) -> None:
+        erased = [item.address for item in self._erased]
+        erased += [address for job in jobs for address in job.attempt.failures]
+        await self._find_texts(jobs, _verifying(progress), erased=erased)
+
+    # -- Planning and erasing ----------------------------------------------------------------------
+
+    async def _plan(self, job: Job, progress: ProgressCallback) -> None:
+        job.report = await self._read_plan(job, progress)
+        await _reject_ineffective_decisions(self._client, job.report)
+
+    async def _plan_early(self, job: Job, progress: ProgressCallback) -> None:
+        try:
+            await self._plan(job, progress)
+        except InvalidRequestError as error:
+            # A decision may apply once the customers before this one are erased.
+            self._early_errors[job] = error
+
+    async def _read_plan(self, job: Job, progress: ProgressCallback) -> Report:
+        erased_by_others = Coverage(self._erased)
+        occurrences = []
+        for occurrence in job.found.occurrences:
+            if occurrence.address not in erased_by_others:
+                occurrences.append(occurrence)
+        head = await self._client.head()
+        plan = await Planner(self._client, job.request, progress).read(
+            self._now, occurrences=occurrences, just_erased=job.attempt.erasures
         )
-        return replace(report, examined_at=head.commit_ts)
+        return replace(plan, examined_at=head.commit_ts)
 
-    plan = await read_plan()
-    await _reject_ineffective_decisions(client, plan)
-    try:
-        eraser = Eraser(client, attempt, metadata, lambda step: progress(f"{ERASING} {step}"))
-        await _erase_selected(plan, read_plan, confirmed, eraser)
+    async def _erase_items(self, job: Job, progress: ProgressCallback) -> None:
+        """Erase a plan's selected items. If one has changed, plan again and go on with the rest."""
+        early_error = self._early_errors.get(job)
+        if self._erased and (early_error or _may_depend_on(job.report, self._erased)):
+            await self._plan(job, progress)
+        elif early_error:
+            raise early_error
 
-        # An earlier attempt may have been interrupted before the disks were cleared.
-        erased_items = plan.having("erased") + attempt.in_doubt + attempt.erased_items
-        recorded = await _find_requests(client, plan, erased_items, [], progress)
-        attempt.requests = await requests.erase(client, recorded, metadata, progress)
-        erased_items += map(requests_of, attempt.requests.threads)
-        waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
-
-        report = await _verify(
-            client, request, now, attempt, search, lambda step: progress(f"Verifying. {step}")
+        plan = job.report
+        items = _in_erasure_order(plan)
+        if job.confirmed is not None:
+            items = [item for item in items if item.name in job.confirmed]
+        eraser = Eraser(
+            self._client, job.attempt, job.metadata, lambda step: progress(f"{ERASING} {step}")
         )
-        report = replace(report, waiting=waiting)
-        report = await _erase_verdicts(client, report, wait_s=wait_s, actor=actor, reason=reason)
-        return await _record_acceptance(client, report, metadata)
-    except StatehouseError as error:
-        if names := [item.name for item in attempt.erased_items]:
-            raise interruption(error, "erased", names) from error
-        raise
+        try:
+            while rest := await eraser.erase(items, examined_at=plan.examined_at):
+                plan = await self._read_plan(job, progress)
+                items = _still_selected(rest, plan)
+        finally:
+            self._erased += job.attempt.erased_items + job.attempt.in_doubt
+            await eraser.release_claims()
 
+    # -- Recorded requests -------------------------------------------------------------------------
 
-async def _verify(
-    client: AsyncStatehouse,
-    request: Request,
-    now: datetime,
-    attempt: Attempt,
-    search: check.Search,
-    progress: ProgressCallback,
-) -> Report:
-    """Read the state of a request anew, after an attempt to erase it."""
-    erased = [erasure.item.address for erasure in attempt.erasures] + list(attempt.failures)
-    erased += [requests_of(thread).address for thread in attempt.requests.threads]
-    found = await search.run(client, request.checks, progress, erased=erased)
-    report = await Planner(client, request, progress).read(
-        now, occurrences=found.occurrences, just_erased=attempt.erasures
-    )
-    items = []
-    for item in report.items:
-        # An erasure may have committed although its response was lost.
-        if item.address in attempt.failures and item.state != "erased":
-            items.append(replace(item, state="failed", why=attempt.failures[item.address]))
+    async def _find_versions(
+        self, job: Job, progress: ProgressCallback, *, is_preview: bool = False
+    ) -> None:
+        erased = _memories_in(job.erased_items)
+        to_erase = _memories_in(job.report.having("selected")) if is_preview else []
+        # If an earlier attempt cannot be read back, only the decisions lead to what it has erased.
+        lost_names = set() if _reads_back_attempts(job.report) else job.request.erase
+        if not (erased or to_erase or lost_names) or not await requests.has_recorded(self._client):
+            return
+        for name in sorted(lost_names):
+            # It may be a thread's name.
+            with suppress(InvalidRequestError, PermissionDeniedError):
+                erased += _memories_in(await memories.resolve_name(self._client, name))
+        job.versions = await requests.versions_of(
+            self._client, progress, erased=erased, to_erase=to_erase
+        )
+
+    async def _find_readers(self, jobs: list[Job], progress: ProgressCallback) -> None:
+        groups = [job.versions or [] for job in jobs]
+        readers_of_each = await requests.readers_of_each(self._client, groups, progress)
+        for job, readers in zip(jobs, readers_of_each, strict=True):
+            job.readers = readers
+
+    async def _find_requests(
+        self, job: Job, progress: ProgressCallback, *, to_erase: Sequence[Item] = ()
+    ) -> None:
+        """Add the recorded requests of the memories' readers to the plan."""
+        if job.versions is None:
+            return
+        found = await requests.recorded_by(self._client, job.readers, progress)
+        # The requests of the customer's own threads go with those threads.
+        whole_agents = [item for item in to_erase if item.address.is_whole_agent]
+        found = found.without({agent_id for item in whole_agents for agent_id in item.agent_ids})
+        kept = set()
+        for thread in (*found.threads, *found.failures):
+            if not job.request.keep.isdisjoint([requests_of(thread).name, REQUESTS_GROUP]):
+                kept.add(thread)
+        found = replace(found.without(kept), kept=tuple(sorted(kept)))
+        job.report = replace(job.report, requests=found)
+
+    async def _erase_requests(self, job: Job, progress: ProgressCallback) -> None:
+        recorded = job.report.requests
+        self._erased += map(requests_of, recorded.threads)
+        job.attempt.requests = await requests.erase(self._client, recorded, job.metadata, progress)
+
+    # -- The result --------------------------------------------------------------------------------
+
+    async def _complete_preview(self, job: Job, progress: ProgressCallback) -> None:
+        selected = job.report.having("selected")
+        await self._find_requests(job, progress, to_erase=selected)
+        plan = _add_requests(job.report, job.report.requests)
+        assume_erased = selected + [requests_of(thread) for thread in plan.requests.threads]
+        plan = _without_proposals_of(plan, assume_erased)
+        plan = _add_check(plan, job.found, assume_erased=assume_erased)
+        job.report = await _add_gaps(self._client, plan, progress)
+
+    async def _wait_for_disks(
+        self, jobs: list[Job], progress: ProgressCallback, *, wait_s: float
+    ) -> None:
+        """Wait until all members have cleared their disks, and note those that have not.
+
+        A member that has cleared one erasure has cleared all earlier ones, so this makes one more
+        and waits for that.
+        """
+
+        def show(status: ErasureStatus) -> None:
+            progress(f"Waiting for the disks of {', '.join(status.waiting)}")
+
+        erased = [(job, item) for job in jobs for item in job.erased_items]
+        for owner, item in reversed(erased):
+            try:
+                status = await _erase_nothing(
+                    self._client, item, owner.metadata, wait_s=wait_s, on_progress=show
+                )
+            except NotFoundError:  # It was erased so long ago that retention removed its name.
+                continue
+            for job, _ in erased:
+                job.waiting = status.waiting
+            return
+
+    async def _verify(self, job: Job, progress: ProgressCallback) -> None:
+        """Read the state of a request anew, after an attempt to erase it."""
+        attempt, progress = job.attempt, _verifying(progress)
+        report = await Planner(self._client, job.request, progress).read(
+            self._now, occurrences=job.found.occurrences, just_erased=attempt.erasures
+        )
+        items = []
+        for item in report.items:
+            # An erasure may have committed although its response was lost.
+            if item.address in attempt.failures and item.state != "erased":
+                items.append(replace(item, state="failed", why=attempt.failures[item.address]))
+            else:
+                items.append(item)
+        report = replace(report, items=tuple(items), waiting=job.waiting)
+        report = _add_check(_add_requests(report, attempt.requests), job.found)
+        job.report = await _add_gaps(self._client, report, progress)
+
+    async def _erase_verdicts(
+        self, job: Job, _progress: ProgressCallback, *, wait_s: float
+    ) -> None:
+        """Erase the digests that traces of the checked texts stored, which no search can find."""
+        try:
+            waiting = await erase_verdicts_about(
+                self._client, job.request.checks, wait_s=wait_s, actor=job.actor, reason=job.reason
+            )
+        except PermissionDeniedError:
+            job.report = job.report.with_unknown(
+                "a checked text was traced, and you may not erase the verdicts about it in the"
+                " agent .statehouse/settings"
+            )
         else:
-            items.append(item)
-    report = _add_requests(replace(report, items=tuple(items)), attempt.requests)
-    return await _add_gaps(client, _add_check(report, found), progress)
+            job.report = replace(job.report, waiting=tuple(sorted({*job.waiting, *waiting})))
+
+    async def _record_acceptance(self, job: Job, _progress: ProgressCallback) -> None:
+        job.report = await _with_recorded_acceptance(self._client, job.report, job.metadata)
 
 
-async def _find_requests(
-    client: AsyncStatehouse,
-    plan: Report,
-    erased: list[Item],
-    to_erase: list[Item],
-    progress: ProgressCallback,
-) -> RecordedRequests:
-    """Return the recorded requests that go with the memories among some items."""
-    erased_memories, memories_to_erase = _memories_in(erased), _memories_in(to_erase)
-    # If an earlier attempt cannot be read back, only the decisions lead to what it has erased.
-    lost_names = set() if _reads_back_attempts(plan) else plan.request.erase
-    if not (erased_memories or memories_to_erase or lost_names):
-        return RecordedRequests()
-    if not await requests.has_recorded(client):
-        return RecordedRequests()
-    for name in sorted(lost_names):
-        with suppress(InvalidRequestError, PermissionDeniedError):  # It may be a thread's name.
-            erased_memories += _memories_in(await memories.resolve_name(client, name))
-    found = await requests.find(
-        client, progress, erased=erased_memories, to_erase=memories_to_erase
+def _verifying(progress: ProgressCallback) -> ProgressCallback:
+    return lambda step: progress(f"Verifying. {step}")
+
+
+def _may_depend_on(plan: Report, erased: list[Item]) -> bool:
+    """Return whether a plan might be different if it had been read after some erasures."""
+    # Who else wrote a memory may be known only from their thread, which is no item of this plan.
+    if plan.written_by_others or any(item.other_writers for item in plan.items):
+        return True
+    planned, gone = Coverage(plan.items), Coverage(erased)
+    if any(item.address in planned for item in erased):
+        return True
+    return any(
+        item.address.in_agent(agent) in gone for item in plan.items for agent in item.agent_ids
     )
 
-    # The requests of the customer's own threads go with those threads.
-    whole_agents = [item for item in to_erase if item.address.is_whole_agent]
-    found = found.without({agent_id for item in whole_agents for agent_id in item.agent_ids})
-    kept = set()
-    for thread in (*found.threads, *found.failures):
-        if not plan.request.keep.isdisjoint([requests_of(thread).name, REQUESTS_GROUP]):
-            kept.add(thread)
-    return replace(found.without(kept), kept=tuple(sorted(kept)))
+
+def _still_selected(items: list[Item], plan: Report) -> list[Item]:
+    """Return those of some items that a newer plan selects too, as it has examined them."""
+    addresses = {item.address for item in items}
+    selected = []
+    for item in _in_erasure_order(plan):
+        if item.address in addresses and not _kept_names_erased_with(item, plan):
+            selected.append(item)
+    return selected
 
 
 def _memories_in(items: list[Item]) -> list[Address]:
@@ -365,67 +551,7 @@ def _reads_back_attempts(plan: Report) -> bool:
     return plan.request.may_store_run_id and UNREADABLE not in plan.unknown
 
 
-async def _erase_selected(
-    plan: Report,
-    plan_again: Callable[[], Awaitable[Report]],
-    confirmed: Collection[str] | None,
-    eraser: Eraser,
-) -> None:
-    """Erase a plan's selected items. If one has changed, plan again and go on with the rest."""
-    items = _in_erasure_order(plan)
-    if confirmed is not None:
-        items = [item for item in items if item.name in confirmed]
-    async with eraser:
-        while rest := await eraser.erase(items, examined_at=plan.examined_at):
-            addresses = {item.address for item in rest}
-            plan = await plan_again()
-            items = []
-            for item in _in_erasure_order(plan):
-                if item.address in addresses and not _kept_names_erased_with(item, plan):
-                    items.append(item)
-
-
-async def _wait_for_disks(
-    client: AsyncStatehouse,
-    erased: list[Item],
-    metadata: dict[str, Any],
-    progress: ProgressCallback,
-    *,
-    wait_s: float,
-) -> tuple[str, ...]:
-    """Wait until all members have cleared their disks, and return those that have not.
-
-    A member that has cleared one erasure has cleared all earlier ones, so this makes one more and
-    waits for that.
-    """
-
-    def show(status: ErasureStatus) -> None:
-        progress(f"Waiting for the disks of {', '.join(status.waiting)}")
-
-    for item in reversed(erased):
-        with suppress(NotFoundError):  # It was erased so long ago that retention removed its name.
-            status = await _erase_nothing(client, item, metadata, wait_s=wait_s, on_progress=show)
-            return status.waiting
-    return ()
-
-
-async def _erase_verdicts(
-    client: AsyncStatehouse, report: Report, *, wait_s: float, actor: str, reason: str
-) -> Report:
-    """Erase the digests that traces of the checked texts have stored, which no search can find."""
-    try:
-        waiting = await erase_verdicts_about(
-            client, report.request.checks, wait_s=wait_s, actor=actor, reason=reason
-        )
-    except PermissionDeniedError:
-        return report.with_unknown(
-            "a checked text was traced, and you may not erase the verdicts about it in the agent"
-            " .statehouse/settings"
-        )
-    return replace(report, waiting=tuple(sorted({*report.waiting, *waiting})))
-
-
-async def _record_acceptance(
+async def _with_recorded_acceptance(
     client: AsyncStatehouse, report: Report, metadata: dict[str, Any]
 ) -> Report:
     """Commit which gaps were accepted. If that is refused, add a problem to the report.

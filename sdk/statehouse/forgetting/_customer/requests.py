@@ -10,7 +10,8 @@ history, and so a repeat finds the same threads.
 See docs/design/data-lifecycle.md#recorded-requests.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
@@ -23,13 +24,14 @@ from statehouse.forgetting._customer.model import Address, ProgressCallback, Rec
 from statehouse.forgetting._failures import failure_of_item
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.limits import ATTRIBUTES_MAX
+from statehouse.models.events import Read
 
 _ALSO_MAX: Final = 1024
 """How many further versions the node accepts in one scan for readers."""
 _DENIED: Final = "you may not erase this thread's recorded requests"
 
 
-class _Versions(NamedTuple):
+class Versions(NamedTuple):
     """The versions of one memory, from `first` to `last`."""
 
     agent_id: str
@@ -68,14 +70,72 @@ async def find(
         erased: Memories or their namespaces. What was written there after the erasure is left out.
         to_erase: More of them, of which every version counts.
     """
+    versions = await versions_of(client, progress, erased=erased, to_erase=to_erase)
+    (readers,) = await readers_of_each(client, [versions], progress)
+    return await recorded_by(client, readers, progress)
+
+
+async def versions_of(
+    client: AsyncStatehouse,
+    progress: ProgressCallback,
+    *,
+    erased: Iterable[Address],
+    to_erase: Iterable[Address],
+) -> list[Versions]:
+    """Return the versions whose readers count. The arguments are those of `find`."""
     versions = []
     for addresses, only_erased in ((erased, True), (to_erase, False)):
         for address in set(addresses):
             progress(f"Examining {address.name}")
             versions += await _versions_at(client, address, only_erased=only_erased)
-    readers = await _readers(client, versions, progress)
-    readers |= await _subagents_of(client, readers)
+    return versions
 
+
+async def readers_of_each(
+    client: AsyncStatehouse, groups: Sequence[list[Versions]], progress: ProgressCallback
+) -> list[set[str]]:
+    """Return, for each group of versions, the agents that read any of them. They share the scans.
+
+    A scan names the key, agent and version that were read, which shows whose memory it was. Where
+    it does not, as for a read through a fork, the groups in question get a scan of their own.
+    """
+    groups_by_key: defaultdict[str, dict[int, list[Versions]]] = defaultdict(dict)
+    for index, group in enumerate(groups):
+        for memory in group:
+            groups_by_key[memory.key].setdefault(index, []).append(memory)
+    versions = sorted({memory for group in groups for memory in group})
+
+    readers: list[set[str]] = [set() for _ in groups]
+    in_doubt: set[int] = set()
+    is_fork: dict[str, bool] = {}
+    async for read, agent_ids in _reads(client, versions, progress):
+        candidates = groups_by_key[read.key]
+        owners = list(candidates)
+        if len(candidates) > 1:
+            if read.agent_id not in is_fork:
+                lineage = await client.lineage(read.agent_id, forks=False)
+                is_fork[read.agent_id] = bool(lineage.ancestry)
+            owners = [index for index in candidates if _includes(candidates[index], read)]
+            if is_fork[read.agent_id] or not owners:
+                in_doubt.update(candidates)
+                continue
+        for index in owners:
+            readers[index] |= agent_ids
+    for index in in_doubt:
+        (readers[index],) = await readers_of_each(client, [groups[index]], progress)
+    return readers
+
+
+def _includes(versions: list[Versions], read: Read) -> bool:
+    """Return whether a read of their key returned one of some versions."""
+    return any(each.agent_id == read.agent_id and read.version <= each.last for each in versions)
+
+
+async def recorded_by(
+    client: AsyncStatehouse, readers: set[str], progress: ProgressCallback
+) -> RecordedRequests:
+    """Return which of some readers, their subagents and their forks have recorded requests."""
+    readers = readers | await _subagents_of(client, readers)
     with_records: set[str] = set()
     is_incomplete = False
     for number, reader in enumerate(sorted(readers), start=1):
@@ -131,7 +191,7 @@ async def erase(
 
 async def _versions_at(
     client: AsyncStatehouse, address: Address, *, only_erased: bool
-) -> list[_Versions]:
+) -> list[Versions]:
     """Return the versions of each memory at an address. An erasure covers all up to some point."""
     writes = await client.tooling.find_memories(
         agent_id=address.agent_id, key=address.key, prefix=address.prefix
@@ -143,19 +203,18 @@ async def _versions_at(
         # A trimmed entry stands for all versions up to the next entry. Their readers may be known.
         covered += [following.version - 1 for row, following in pairwise(history) if row.trimmed]
         if covered:
-            result.append(_Versions(address.agent_id, key, history[0].version or 1, max(covered)))
+            result.append(Versions(address.agent_id, key, history[0].version or 1, max(covered)))
     return result
 
 
-async def _readers(
-    client: AsyncStatehouse, versions: list[_Versions], progress: ProgressCallback
-) -> set[str]:
-    """Return the agents in the client's namespace whose commits read any of some versions."""
+async def _reads(
+    client: AsyncStatehouse, versions: list[Versions], progress: ProgressCallback
+) -> AsyncIterator[tuple[Read, set[str]]]:
+    """Yield each read of some versions, and the agents in this namespace that its commit wrote."""
 
     def show(scanned: int, total: int) -> None:
         progress(f"Finding who read the memories: {scanned:,} of {total:,} commits")
 
-    readers = set()
     for memory, also in _scans(versions):
         after: int | None = 0
         while after is not None:
@@ -171,10 +230,12 @@ async def _readers(
             )
             after = page.next
             for commit in page.readers:
+                agent_ids = set()
                 for operation in commit.operations:
                     if operation.namespace == client.namespace:
-                        readers.add(operation.agent_id)
-    return readers
+                        agent_ids.add(operation.agent_id)
+                for read in commit.reads or ():
+                    yield read, agent_ids
 
 
 async def _subagents_of(client: AsyncStatehouse, callers: Iterable[str]) -> set[str]:
@@ -190,7 +251,7 @@ async def _subagents_of(client: AsyncStatehouse, callers: Iterable[str]) -> set[
     return subagents
 
 
-def _scans(versions: list[_Versions]) -> Iterator[tuple[_Versions, list[tuple[str, str, int]]]]:
+def _scans(versions: list[Versions]) -> Iterator[tuple[Versions, list[tuple[str, str, int]]]]:
     """Combine memories into few scans, since each reads all commits from its oldest version on.
 
     A scan takes one range of versions, and a limited number of single ones.
