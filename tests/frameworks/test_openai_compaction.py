@@ -265,6 +265,27 @@ async def test_an_item_that_is_erased_during_a_turn_is_not_summarized(client):
 
 
 @both_ways
+async def test_an_erased_item_is_not_summarized_if_only_a_later_read_had_it(client, manually):
+    other = StatehouseSession("s", client, erase_on_delete=True)
+    await other.add_items(turns(1))
+    session = StatehouseSession("s", client)
+    await session.get_items()
+    commit = await other.append(user("secret"))
+
+    class ErasingModel(OpenAIModel):
+        async def get_response(self, *arguments, **options):
+            await client.erase(AGENT_ID, key=commit.keys[0], before=commit.commit_ts + 1, timeout=0)
+            return await super().get_response(*arguments, **options)
+
+    if manually:
+        with suppress(ConflictError):
+            await compact(compacting(session, Compactor(other.pop_item)))
+    else:
+        await take_turn(compacting(session), model=ErasingModel())
+    assert (await texts(client))[:2] == ["q0", "a0"]
+
+
+@both_ways
 async def test_a_summary_that_fits_in_no_commit_is_not_stored(client, small_commits, manually):
     await StatehouseSession("s", client).add_items(turns(1))
     session = compacting(StatehouseSession("s", client), Compactor(summary="abcdef"))

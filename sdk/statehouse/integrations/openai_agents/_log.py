@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 from statehouse import (
     AsyncStatehouse,
@@ -41,13 +41,16 @@ class SessionBookmark(Bookmark):
     Attributes:
         earliest: The object's first position since it last deleted the session.
         seen: The commit_ts of each item of its first read, and of those that it has added since.
-            None until that read. Later reads add only older items.
+            None until that read. A later read with a higher limit adds the older items.
+        ever_read: The key and commit_ts of each item of any read since that first one. A summary
+            may cover any of them, so all must still exist when it is stored.
         first_key_seen: The first key of that read; "" if it cannot have left out older items.
         last_key_read: The last key of its latest read; "" if there was none.
     """
 
     earliest: Position | None = None
     seen: dict[str, int] | None = None
+    ever_read: set[tuple[str, int]] = field(default_factory=set)
     first_key_seen: str = ""
     last_key_read: str = ""
 
@@ -57,9 +60,10 @@ class SessionBookmark(Bookmark):
         self.earliest = self.earliest or self.position
         self.last_key_read = last_rows[-1].key if last_rows else ""
         if self.seen is None:
-            self.seen = _versions(last_rows)
+            self.seen, self.ever_read = _versions(last_rows), set()
             self.first_key_seen = last_rows[0].key if last_rows else ""
         for row in last_rows:
+            self.ever_read.add((row.key, row.commit_ts))
             if row.key < self.first_key_seen:
                 self.seen.setdefault(row.key, row.commit_ts)
 
@@ -85,7 +89,33 @@ class SessionBookmark(Bookmark):
 
     def note_contents(self, versions: dict[str, int]) -> None:
         """Note that this object has replaced all items. The SDK may cache them without a read."""
-        self.seen, self.first_key_seen = versions, ""
+        self.seen, self.ever_read, self.first_key_seen = versions, set(), ""
+
+    def take_seen(self) -> "_Seen":
+        """Return what a summary may be about. The next read then counts as the first."""
+        seen = _Seen(self.seen, self.ever_read, self.last_key_read)
+        self.seen, self.ever_read = None, set()
+        return seen
+
+
+class _Seen(NamedTuple):
+    """What a `SessionBookmark` had when a compaction began to store its summary."""
+
+    versions: dict[str, int] | None
+    ever_read: set[tuple[str, int]]
+    last_key_read: str
+
+    def is_still_in(self, rows: Sequence[StateResult]) -> bool:
+        """Return whether none of these items was removed from a session."""
+        return self.ever_read.union((self.versions or {}).items()).issubset(_versions(rows).items())
+
+    def is_exactly(self, rows: Sequence[StateResult]) -> bool:
+        """Return whether nothing was removed from a session, and nothing added unnoticed."""
+        if self.versions != _versions(rows) or not self.is_still_in(rows):
+            return False
+        # The SDK reads just before it replaces, so it cannot know of an item that came after that,
+        # even if this object has added it.
+        return self.last_key_read == (rows[-1].key if rows else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +158,10 @@ class SessionLog(MessageLog):
         is_whole_session: bool,
     ) -> bool:
         """Replace the last items with a summary. Return False if that must be skipped."""
-        seen, self.bookmark.seen = self.bookmark.seen or {}, None
+        seen = self.bookmark.take_seen()
         # The summary of a whole session may come from the provider's copy of the last response. It
         # then covers what the run had read, even if that was erased before these rows were read.
-        if is_whole_session and not seen.keys() <= _versions(rows).keys():
+        if is_whole_session and not seen.is_still_in(rows):
             return False
         if len(summary) > OPERATIONS_MAX:
             return False
@@ -146,8 +176,7 @@ class SessionLog(MessageLog):
             TooLargeError: The summary does not fit in one commit.
         """
         # After any error, the SDK drops its cache. So a repeat starts from a new read.
-        seen, self.bookmark.seen = self.bookmark.seen, None
-        last_key_read = self.bookmark.last_key_read
+        seen = self.bookmark.take_seen()
         if len(summary) > OPERATIONS_MAX:
             raise TooLargeError(
                 f"the summary of {self.agent_id!r} has {len(summary)} items, but at most"
@@ -157,8 +186,7 @@ class SessionLog(MessageLog):
             )
         rows = await self.last_rows(client, None)
         await self.check_not_deleted(client)
-        is_as_seen = _versions(rows) == seen and max(seen, default="") == last_key_read
-        commit = await self._replace(client, rows, summary) if is_as_seen else None
+        commit = await self._replace(client, rows, summary) if seen.is_exactly(rows) else None
         if commit is None:
             await self.check_not_deleted(client)
             raise ConflictError(
