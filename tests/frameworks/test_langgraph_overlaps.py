@@ -134,9 +134,24 @@ def test_a_rollback_never_returns_to_a_checkpoint_whose_snapshot_was_pruned(clie
     for turn in range(TURNS):
         app.invoke({"log": [turn]}, config_of("t", str(turn)), durability="sync")
     saver.prune(["t"])
+    before = list(saver.list(THREAD))
+    *later_runs, _ = dict.fromkeys(saved.metadata["run_id"] for saved in before)
     with pytest.raises(InvalidRequestError, match="Nothing of it was deleted"):
-        saver.delete_for_runs([str(turn) for turn in reversed(range(TURNS))])
+        saver.delete_for_runs(later_runs)
+    assert list(saver.list(THREAD)) == before
     assert app.get_state(THREAD).values["log"][:4] == [0, "answer", 1, "answer"]
+
+
+@pytest.mark.parametrize("run_ids", [["two", "three"], ["three", "two"]])
+def test_runs_that_depend_on_each_other_are_deleted_in_either_order(client, run_ids):
+    saver = StatehouseSaver(client)
+    app = two_deltas(saver)
+    for text in ("one", "two", "three"):
+        app.invoke({"log": [text]}, config_of("t", text))
+    with pytest.raises(TypeError, match="nothing was deleted"):
+        saver.delete_for_runs("three")
+    saver.delete_for_runs(run_ids)
+    assert app.get_state(THREAD).values["log"] == ["one", "answer"]
 
 
 @pytest.mark.parametrize("trimmed", ["before the call", "just before its commit"])

@@ -120,7 +120,11 @@ async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:
 
 
 async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str) -> int:
-    """Like `delete_thread`, but keep the agent."""
+    """Like `delete_thread`, but keep the agent.
+
+    The conversation ends with the commit that deletes its last checkpoint. Values that do not fit
+    in that commit are deleted afterwards, without those that the next conversation has written.
+    """
     begin = partial(begin, client, thread, reason=THREAD_DELETED)
 
     async def end_thread() -> int:
@@ -128,16 +132,19 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
         keys = await client.list_keys(thread, prefix=THREAD_KEYS, reverse=True)
         is_listed = NAME in (await client.get_attributes(thread)).get(FRAMEWORK, ())
         # Values go last, so that an interruption leaves intact checkpoints.
-        keys.sort(key=lambda key: (not key.startswith(NEWEST), not key.startswith(CHECKPOINTS)))
-        batches = _batches_of(keys) or [[]]
+        markers = [key for key in keys if key.startswith(NEWEST)]
+        checkpoints = [key for key in keys if key.startswith(CHECKPOINTS)]
+        values = [key for key in keys if not key.startswith((NEWEST, CHECKPOINTS))]
+        batches = _batches_of(markers + checkpoints + values) or [[]]
         while len(batches) > 1 and batches[1][0].startswith((NEWEST, CHECKPOINTS)):
             since = await _deleting(begin(), thread, batches.pop(0), since).commit()
         # This commit deletes the last checkpoint.
         tx = _deleting(begin(), thread, batches[0], since)
-        is_step = tx._mark_step("remove", thread)  # noqa: SLF001  # as in `delete_thread`
+        # With an idempotency key, even an empty commit is made, for a repeat to find.
+        has_idempotency_key = tx._mark_step("remove", thread)  # noqa: SLF001  # not public
         if is_listed:
             tx.set_attributes(thread, {FRAMEWORK: []})
-        return await tx.commit() if keys or is_listed or is_step else since
+        return await tx.commit() if keys or is_listed or has_idempotency_key else since
 
     async def delete_remaining_values() -> None:
         rows = await client.scan_prefix(thread, THREAD_KEYS, preview_bytes=0)
@@ -201,9 +208,10 @@ async def _is_later_copy(client: AsyncStatehouse, copy: str, thread: str, delete
 async def _erase_ended_conversation(
     client: AsyncStatehouse, thread: str, deleted_at: int
 ) -> ErasureStatus:
-    """Erase all of the saver's values, or only the older ones if the thread has begun again.
+    """Erase all of the saver's values, or those up to `deleted_at` if the thread has begun again.
 
-    The first is preferred, because only that stops every run in progress; see `_base/fence.py`.
+    Always erasing with `before` would be simpler. But such an erasure does not stop a run of the
+    ended conversation from storing memories; see `_base/fence.py`.
     """
     erase = partial(client.erase, thread, prefix=THREAD_KEYS, timeout=0, **_METADATA)
 
@@ -237,25 +245,27 @@ async def delete_for_runs(
     client: AsyncStatehouse, codec: Codec, begin: Begin, run_ids: Iterable[str], erase: bool = False
 ) -> None:
     """Delete these runs' checkpoints in all threads, except those that later ones depend on."""
+    keys: dict[str, set[str]] = {}
+    runs: dict[str, set[str]] = {}
     # An empty run id would match all runs.
     for run_id in filter(None, map(str, run_ids)):
-        keys: dict[str, set[str]] = {}
         async for event in client.replay(run_id=run_id, prefix=CHECKPOINTS):
             for operation in event.operations:
                 if operation.system_change is None:
                     keys.setdefault(operation.agent_id, set()).add(operation.key)
-        for thread, run_keys in keys.items():
-            choose = partial(_unneeded_of_run, client, codec, thread, run_keys)
-            cause = f"run {run_id}"
-            await _delete(
-                client, codec, begin, thread, choose, cause, erase=erase, keep_users=False
-            )
+                    runs.setdefault(operation.agent_id, set()).add(run_id)
+    # A thread's runs go together. One by one, a run would be kept for the sake of the next one.
+    for thread, run_keys in keys.items():
+        choose = partial(_unneeded_of_runs, client, codec, thread, run_keys)
+        first, *others = sorted(runs[thread])
+        cause = f"run {first} and {len(others)} more" if others else f"run {first}"
+        await _delete(client, codec, begin, thread, choose, cause, erase=erase, keep_users=False)
 
 
-async def _unneeded_of_run(
+async def _unneeded_of_runs(
     client: AsyncStatehouse, codec: Codec, thread: str, run_keys: set[str]
 ) -> set[str]:
-    """Return those of a run's checkpoints that no other checkpoint depends on."""
+    """Return those of some runs' checkpoints that no other checkpoint depends on."""
     # This verified read also covers the thread's events, which the replay did not verify.
     records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
     to_delete = run_keys.intersection(record.key for record in records)
@@ -384,8 +394,8 @@ async def _delete(
             ) from error
         for keys, needed_chunks in steps:
             tx = _deleting(begin_deletion(), thread, keys, since)
-            # Retention is no commit, so the condition on the thread does not cover it. It trims the
-            # oldest chunks first.
+            # Trimming does not change the thread, so it needs conditions of its own. If there are
+            # too many chunks, the oldest stand for all, because retention trims those first.
             for commit_ts, key in sorted(needed_chunks)[:_REQUIRED_CHUNKS_MAX]:
                 name = KEPT_CHUNKS + key.removeprefix(CHANNELS)
                 tx.require(thread, name, unchanged_since=commit_ts)
@@ -441,29 +451,24 @@ async def _plan(
         deleted.update(batch)
         needed = []
         for graph, graph_keys in stored.items():
-            latest = _pop_deleted(graph_keys, deleted)
+            has_new_latest = bool(graph_keys) and graph_keys[-1] in deleted
+            while graph_keys and graph_keys[-1] in deleted:
+                graph_keys.pop()
             # A graph that loses all its checkpoints is no longer read.
-            if latest and not checkpoints.issuperset(graph_keys):
-                needed += await _chunks_to_keep(client, codec, graph, latest)
+            if has_new_latest and not checkpoints.issuperset(graph_keys):
+                needed += await _chunks_to_keep(client, codec, graph, graph_keys[-1])
         steps.append(_Step(batch, needed))
     return steps
-
-
-def _pop_deleted(keys: list[str], deleted: set[str]) -> str | None:
-    """Remove deleted keys from the end of a list. Return the new last key, if there is one."""
-    count = len(keys)
-    while keys and keys[-1] in deleted:
-        keys.pop()
-    return keys[-1] if 0 < len(keys) < count else None
 
 
 async def _current_values_of(
     client: AsyncStatehouse, thread: str, stored: dict[GraphKeys, list[str]], checkpoints: set[str]
 ) -> list[str]:
-    """Return the keys that hold the current values of a graph for one of these checkpoints.
+    """Return the keys to delete in each graph whose last written checkpoint is one of these.
 
-    Older checkpoints read their channels from history. The chunks that stay let a thread continue
-    whose values are too large to be stored again.
+    Those are its `NEWEST` key, and the chunks written after the checkpoint that becomes its latest.
+    That checkpoint reads its values from history. Older chunks stay, because the next turn may need
+    to reuse them: the values may be too large to be stored again.
     """
     markers, chunks = [], []
     for newest in await client.scan_prefix(thread, NEWEST):
@@ -517,7 +522,8 @@ async def _chunks_to_keep(
         walk = await ancestors(client, codec, graph, record, deltas - set(record.value["values"]))
         if walk.is_broken:
             raise lost_value_error(graph, record, "the history of a channel")
-        # Older ones are inherited, and so kept. A condition from before a removal would never hold.
+        # In a copy that has the id of a deleted thread, chunks from before that deletion are
+        # inherited, so retention keeps them. A condition on one would fail because of the deletion.
         removed_at = (await client.lineage(graph.thread, forks=False)).removed_at
         return [_Chunk(row.commit_ts, row.key) for row in rows if row.commit_ts > removed_at]
 

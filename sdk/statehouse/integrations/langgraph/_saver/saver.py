@@ -607,6 +607,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         return deleted_at
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
+        if isinstance(run_ids, str):
+            # Each of its characters would be taken for a run id.
+            raise TypeError("run_ids must be a sequence of ids, not a str; nothing was deleted")
         erase = self._erase_on_delete
         await deletion.delete_for_runs(client, self._codec, self._begin, run_ids, erase)
 
@@ -776,12 +779,14 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         """Delete the checkpoints of runs, except those that later ones depend on.
 
         Args:
-            run_ids: The runs, in any thread.
+            run_ids: The runs, in any order and of any threads. The threads are handled one after
+                another, so an error leaves the later ones unchanged.
 
         Raises:
             ConflictError: A thread never paused for long enough. The call is safe to repeat.
             InvalidRequestError: A thread would go back to a checkpoint that can no longer be read,
                 as after retention. Or `erase_on_delete` is set, and an affected thread has a copy.
+            TypeError: `run_ids` is a single string.
         """
         self._clients.run(self._delete_for_runs, run_ids)
 

@@ -151,8 +151,9 @@ class CheckpointWrite:
         tag: Sets the thread's attributes.
         versions: The versions that keys of the thread must have.
         fences: What the commit must pass.
-        ancestors_read_at: If not 0, the commit fails unless the ancestors that its delta channels
-            are rebuilt from are intact. It is a commit_ts from before this attempt.
+        ancestors_read_at: The commit_ts at which its parent was found to exist, or 0. If its delta
+            channels are rebuilt from ancestors, the commit fails if any checkpoint of the thread
+            was deleted since then.
         add_requests: Adds the recorded model requests. It is called after `begin`.
     """
 
