@@ -46,8 +46,11 @@ WORD: Final = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
 
 _NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _PLAIN_LETTERS: Final = str.maketrans(PLAIN_LETTERS)
-_MANY_MARKS: Final = re.compile(r"(?:[^\w\x00-\u02ff]|[\uff9e\uff9f]){30}")
-"""Matches 30 characters in a row that may all be accents, or become accents when normalized."""
+_MANY_MARKS: Final = re.compile(
+    r"[^\x00-\u02ff](?<=[\W\uff9e\uff9f])(?:[^\w\x00-\u02ff]|[\uff9e\uff9f]){29}"
+)
+"""Matches 30 characters in a row that may all be accents, or become accents when normalized. The
+first is written apart, because `re` searches ten times as fast if a pattern starts with a set."""
 
 
 def _in_form(form: Literal["NFC", "NFD", "NFKC", "NFKD"], text: str) -> str:
