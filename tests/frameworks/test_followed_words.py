@@ -12,7 +12,13 @@ from typing import Annotated, TypedDict
 import pytest
 from langchain.agents import create_agent
 from langchain_core.documents import Document
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage
+from langchain_core.messages import (
+    AIMessage,
+    HumanMessage,
+    RemoveMessage,
+    SystemMessage,
+    ToolMessage,
+)
 from langchain_core.tools import tool
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.func import entrypoint, task
@@ -77,7 +83,7 @@ def changes(followed):
     return [
         (finding["kind"], finding["node"], finding["passage"]["place"])
         for finding in followed["findings"]
-        if finding["kind"] in ("first seen", "seen again", "removed", "not returned")
+        if finding["kind"] not in ("call", "answer", "failed", "last step")
     ]
 
 
@@ -396,6 +402,57 @@ def test_a_memory_that_was_read_and_not_passed_on(statehouse, saver, follow):
     assert "it was erased" in notices
 
 
+def test_a_memory_was_overwritten_between_two_reads(statehouse, saver, follow, capsys):
+    store, model = StatehouseStore(statehouse), scripted()
+    store.put(("diet",), "ada", {"text": ALLERGY})
+    store.put(("diet",), "bob", {"text": "Hates olives."})
+
+    def answer(state):
+        diet = store.get(("diet",), "ada").value["text"]
+        return {"messages": [model.invoke([SystemMessage(diet), *state["messages"]])]}
+
+    graph = chain(MessagesState, answer).compile(checkpointer=saver, store=store)
+    say(graph, "I went vegan.")
+    store.put(("diet",), "ada", {"text": "Is vegan."})
+    say(graph, "Which starter?", "Which dessert?")
+    followed = follow("peanuts")
+    assert changes(followed) == [
+        ("first seen", "answer", "memory diet/ada v1"),
+        ("overwritten", "answer", "memory diet/ada v1"),
+    ]
+    assert given(followed) == ["no"]
+    shown = explain(capsys, "t", "--text", "peanuts")
+    assert "a later version of this memory, which did not have them" in shown
+    assert "No step was found" not in shown
+    # Another memory has these words, so the notice must not speak of all memories.
+    assert "the memories that its steps read" in follow("olives")["notices"][0]
+
+
+def test_a_subgraph_removed_a_message_that_its_caller_still_has(saver, server, follow):
+    """As in a swarm whose agents summarize: a subgraph does not return its removals."""
+    say(graph_of(summarizing_bot(None, server.openai()), checkpointer=saver), *DINNER)
+    (removal,) = (item for item in follow("peanuts")["findings"] if item["kind"] == "removed")
+    assert removal["node"] == "node > summarize"
+    assert removal["still_in"] == ["user message of an outer graph"]
+
+
+def test_a_subgraph_that_is_one_step_is_not_said_to_withhold_its_input(saver, follow):
+    def think(state):
+        return {"messages": [AIMessage("One moment.")]}
+
+    def hand_over(state):
+        return Command(graph=Command.PARENT, goto="answer")
+
+    def answer(state):
+        return {"messages": [AIMessage("Try the tart.")]}
+
+    builder = StateGraph(MessagesState).add_node(answer)
+    builder.add_node("triage", chain(MessagesState, think, hand_over).compile())
+    graph = builder.add_edge(START, "triage").compile(checkpointer=saver)
+    say(graph, *DINNER, durability="exit")
+    assert [kind for kind, _, _ in changes(follow("peanuts"))] == ["first seen"]
+
+
 def test_a_read_in_a_subgraph_is_reported_once(statehouse, saver, follow):
     store = StatehouseStore(statehouse)
     store.put(("diet",), "ada", {"text": ALLERGY})
@@ -439,6 +496,36 @@ def test_prompts_tools_and_documents_count_as_given(saver, server, follow):
         assert [call["given"]] == logged(server, words) == ["yes"]
         assert words in call["passage"]["text"]
     assert given(follow("wool")) == ["no"]
+
+
+def test_a_number_in_the_settings_was_not_given_but_a_schema_was(saver, follow):
+    schema = {"type": "object", "description": "Name a dessert."}
+    model = scripted().bind(max_tokens=2500, response_schema=schema)
+    say(bot(saver, model, keep=1), "My budget is 2500.", "What do you suggest?")
+    assert given(follow("2500")) == ["no"]
+    assert given(follow("dessert")) == ["yes"]
+
+
+def test_words_were_given_in_a_list_that_python_formatted(saver, server, follow):
+    pages = [Document('Ask for O\'Brien, who grants "refunds" for 90\xa0days.')]
+    model = server.openai()
+    say(graph_of(lambda _: {"messages": [model.invoke(f"{pages}")]}, checkpointer=saver), "Hello")
+    assert given(follow("O'Brien")) == given(follow('"90 days"')) == ["yes"]
+
+
+def test_an_artifact_and_reasoning_are_named_as_such(saver, follow):
+    call = {"name": "search", "args": {}, "id": "1"}
+    reasoning = {"reasoning_content": "Perhaps sesame."}
+    messages = [
+        AIMessage("", tool_calls=[call], additional_kwargs=reasoning),
+        ToolMessage("Found a page.", tool_call_id="1", artifact="It has peanuts."),
+    ]
+    bot(saver).invoke({"messages": messages}, config_of())
+    followed = follow("peanuts")
+    assert changes(followed) == [("first seen", "input", "artifact of a tool result")]
+    assert given(followed) == ["no"]
+    (call,) = calls_in(follow("sesame"))
+    assert call["passage"]["place"] == "reasoning of an assistant message"
 
 
 def test_words_that_are_far_apart_are_shown_as_such(saver, capsys):

@@ -581,6 +581,26 @@ def test_the_answer_of_a_subgraph_is_explained_by_its_own_call(saver, capsys):
     assert "not recorded" not in printed
 
 
+def test_a_message_that_only_a_subgraph_removed_is_listed_once(saver, capsys):
+    def trim(state):
+        return {"messages": [RemoveMessage(id=item.id) for item in state["messages"][:-1]]}
+
+    def answer(state):
+        return {"messages": [scripted().invoke(state["messages"])]}
+
+    inner = StateGraph(MessagesState).add_sequence([trim, answer]).add_edge(START, "trim").compile()
+    say(graph_of(inner, checkpointer=saver), *DINNER)
+    printed = explain(capsys, "t")
+    assert f"not sent user: {ALLERGY}" in printed
+    assert printed.count(ALLERGY) == 1
+
+    def delegate(_):
+        return {"messages": inner.invoke({"messages": ["First task", "Second task"]})["messages"]}
+
+    say(graph_of(delegate, checkpointer=saver), "Hello", thread="own")
+    assert "removed user: First task" in explain(capsys, "own")
+
+
 def test_an_answer_that_langchain_did_not_report_is_not_recorded(statehouse, saver, capsys, page):
     def classify(state):
         scripted().invoke([SystemMessage("Classify."), *state["messages"]])

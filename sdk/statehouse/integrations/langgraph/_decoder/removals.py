@@ -78,15 +78,18 @@ async def _history_of(reader: GraphReader, checkpoints: Sequence[Checkpoint]) ->
     return History(changes, is_complete=False)
 
 
-def removed_before(step: Step, page_steps: Iterable[Step], earlier: History) -> Removals:
+def removed_before(step: Step, page_steps: Sequence[Step], earlier: History) -> Removals:
     """Return what had left the state before one of a page's steps, or of their subgraphs, ran."""
     changes, is_complete = list(earlier.changes), earlier.is_complete
+    outer_changes = list(earlier.changes)
     for other in steps_by_end(page_steps):
         # With `durability="exit"` a step is a whole run, which may remove and then call a model.
         # The id of any other step is TASK@COMMIT.
         may_come_first = other is not step or "@" not in step.id
         if may_come_first and other.path in ("", step.path):
             changes.append(Change(list(other.removed), list(other.messages)))
+            if other.path == page_steps[0].path:
+                outer_changes.append(changes[-1])
         if other is step:
             break
 
@@ -99,7 +102,21 @@ def removed_before(step: Step, page_steps: Iterable[Step], earlier: History) -> 
             removed.pop(message.id, None)  # It is back.
         for message in _removed_by(change):
             removed[message.id or id(message)] = message
+    # If only a subgraph removed a message, the outermost graph still has it. The request was
+    # compared with that graph's messages too, so it is listed as `not sent` already.
+    if step.path and page_steps and not page_steps[0].path:
+        for message_id in _ids_after(outer_changes):
+            removed.pop(message_id, None)
     return Removals([item for item in removed.values() if not item.is_internal], is_complete)
+
+
+def _ids_after(changes: Iterable[Change]) -> set[str]:
+    """Return the ids of the messages that some changes added and did not remove again."""
+    ids: set[str] = set()
+    for change in changes:
+        ids -= {message.id for message in change.old}
+        ids |= {message.id for message in change.new}
+    return ids
 
 
 def _removed_by(change: Change) -> list[Message]:

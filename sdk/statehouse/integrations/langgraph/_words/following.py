@@ -25,6 +25,7 @@ from statehouse.integrations.langgraph._decoder.requests import (
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._words.matching import Matcher, unreadable_parts
 from statehouse.integrations.langgraph._words.model import (
+    LOSSES,
     Finding,
     FollowedWords,
     Passage,
@@ -38,7 +39,9 @@ if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
 
 _END_CHARS: Final = 120
-_NOT_SEEN: Final = "No message, field or memory that could be read has these words."
+_NOT_SEEN: Final = (
+    "These words were not found in the thread, or in the memories that its steps read."
+)
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
 _NO_CALLS: Final = "This run has no recorded model call."
 _NOT_RECORDING: Final = f"{_NO_CALLS} To record them, pass record_requests=True to Python's saver."
@@ -166,7 +169,8 @@ class _CallFollower:
         if step.status != "completed" or is_whole_run(step):
             return None, None
         passage = self._matcher.in_step(step)
-        # An agent sends its tool calls to its tools, possibly along with the whole state.
+        # `create_agent` runs a tool with a `Send` that can carry the whole state. Words in that
+        # `Send` are no result of the step, so it is not searched.
         if passage is None and not any(message.tool_calls for message in step.messages):
             passage = await self._state.in_other_writes(step)
         if passage is None and unreadable_parts(step):
@@ -188,7 +192,7 @@ def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Ite
     kinds = {finding.kind for finding in findings}
     if "first seen" not in kinds:
         yield _NOT_SEEN
-    elif kinds.isdisjoint({"removed", "not returned"}):
+    elif kinds.isdisjoint(LOSSES):
         yield _NOT_REMOVED
     if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":
         yield _WRITTEN_BY_HAND

@@ -1,6 +1,8 @@
 """Looks for the words in messages, values and requests, by the rule of the search of threads."""
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from statehouse.conversations._files import file_text, files_in, without_files
@@ -22,6 +24,12 @@ _ENCODING_FIELDS: Final = frozenset(
     | {"mime_type", "media_type", "cache_control", "encrypted_content", "file_data", "input_audio"}
 )
 """The fields of a content block that identify or encode it. A short word occurs in any image."""
+_SETTINGS_WITH_TEXT: Final = frozenset(
+    {"instructions", "response_format", "response_schema", "response_json_schema"}
+    | {"text", "output_config", "output_format"}
+)
+"""The settings that a model reads. It does not learn of a budget of 2000 from `max_tokens=2000`."""
+_PYTHON_ESCAPE: Final = re.compile(r"\\(?:'|x(?P<code>[0-9a-f]{2}))")
 
 
 class Matcher:
@@ -39,17 +47,36 @@ class Matcher:
     def in_text(self, place: str, text: str) -> Passage | None:
         """Return the passage of a text that has the words, if it has them."""
         if text not in self._excerpts:
-            self._excerpts[text] = self._query.closest_excerpt(text)
+            self._excerpts[text] = self._closest_excerpt(text)
         excerpt, has_all_words = self._excerpts[text]
         return Passage(place, excerpt, is_scattered=not has_all_words) if excerpt else None
+
+    def _closest_excerpt(self, text: str) -> tuple[Excerpt, bool]:
+        excerpt, has_all_words = self._query.closest_excerpt(text)
+        if not excerpt and (decoded := _decode_python_escapes(text)) != text:
+            return self._query.closest_excerpt(decoded)
+        return excerpt, has_all_words
 
     def in_value(self, place: str, value: Any) -> Passage | None:
         """Search JSON-compatible data."""
         return self.in_text(place, text_of_value(value))
 
     def in_message(self, message: Message) -> Passage | None:
-        """Search a message, with its reasoning, its tool calls and its artifact."""
-        return self.in_text(_place_of(message), text_of_message(message))
+        """Search a message, with its reasoning, its tool calls and its artifact.
+
+        No model is given an artifact, and providers often drop earlier reasoning. So the place says
+        so if only one of those has the words.
+        """
+        place = _place_of(message)
+        anywhere = self.in_text(place, text_of_message(message))
+        if anywhere is None or not (message.artifact or message.reasoning):
+            return anywhere
+        return (
+            self.in_text(place, text_of_message(replace(message, artifact="", reasoning="")))
+            or self.in_text("artifact of a tool result", message.artifact)
+            or self.in_text("reasoning of an assistant message", message.reasoning)
+            or anywhere
+        )
 
     def in_messages(self, messages: Iterable[Message]) -> Passage | None:
         """Return the best passage of any of some messages."""
@@ -95,16 +122,22 @@ class Matcher:
         return best_of(passages)
 
     def _in_piece(self, settings: Part, piece: tuple[Part, ...]) -> Passage | None:
-        """Decode a request that has only this piece, and search that."""
+        """Search one tool, one message or the settings, by decoding a request with only that."""
         request = RecordedCall("", [settings, *piece]).request()
-        for tool in request.tools:
+        if request.tools:
+            (tool,) = request.tools
             return self.in_value(f"definition of the tool {tool_name(tool)}", tool)
-        for fields in request.messages:
+        if request.messages:
+            (fields,) = request.messages
             message = message_of(fields)
             # The thread shows a document or a search result only by its type, but a model reads it.
             blocks = "\n".join(_texts_in(as_list(fields["content"])))
             return self.in_message(message) or self.in_text(_place_of(message), blocks)
-        return self.in_value("settings", request.settings)
+        return best_of(
+            self.in_value(f"setting {name}", value)
+            for name, value in request.settings.items()
+            if name in _SETTINGS_WITH_TEXT
+        )
 
 
 def best_of(passages: Iterable[Passage | None]) -> Passage | None:
@@ -132,6 +165,16 @@ def reasons_in(value: Any) -> set[str]:
             case dict(named):
                 pending += named.values()
     return reasons
+
+
+def _decode_python_escapes(text: str) -> str:
+    r"""Decode the escapes that Python has and JSON lacks.
+
+    A prompt such as `f"Use {documents}"` has the `repr` of a list, where O'Brien is `O\'Brien`.
+    """
+    return _PYTHON_ESCAPE.sub(
+        lambda escape: chr(int(escape["code"], 16)) if escape["code"] else "'", text
+    )
 
 
 def _place_of(message: Message) -> str:

@@ -1,14 +1,23 @@
 """What following some words through a thread finds. `explain --text -o json` prints it."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from statehouse.conversations._threads.text_search import Excerpt
 from statehouse.conversations.model import Step
 
 Kind = Literal[
-    "first seen", "seen again", "removed", "not returned", "call", "answer", "failed", "last step"
+    "first seen",
+    "seen again",
+    "removed",
+    "not returned",
+    "overwritten",
+    "call",
+    "answer",
+    "failed",
+    "last step",
 ]
+LOSSES: Final[frozenset[Kind]] = frozenset({"removed", "not returned", "overwritten"})
 Given = Literal["yes", "no", "not recorded"]
 
 
@@ -38,12 +47,13 @@ class Finding:
 
     Attributes:
         kind: What it did. Words are `seen again` if they come up while the state does not have
-            them, and `not returned` if a subgraph had them and its result did not. An `answer`,
-            a step that `failed` or else the `last step` marks what is being explained.
+            them, `not returned` if a subgraph had them and its result did not, and `overwritten`
+            if the step read a memory that no longer had them. The step that is being explained is
+            marked as the `answer`, as `failed`, or else as the `last step`.
         step: The step.
         node: Its node, such as `tools > model` in a subgraph.
-        passage: Where the words are, or were until they were removed. For a mark, the start of
-            what the step wrote.
+        passage: Where the words are, or were until they were removed. For the step that is being
+            explained, the start of what it wrote.
         still_in: After a removal, the other parts of the state that are known to have the words.
         number: A call's position among the listed ones, from 1.
         given: Whether a call's request had the words.
@@ -82,7 +92,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class FollowedWords:
-    """The way of some words through a thread.
+    """What happened to some words in a thread.
 
     Attributes:
         text: The words.

@@ -6,7 +6,7 @@ from itertools import groupby
 from typing import Final
 
 from statehouse.conversations.model import Step
-from statehouse.integrations.langgraph._words.model import Finding, Passage
+from statehouse.integrations.langgraph._words.model import LOSSES, Finding, Passage
 
 ROWS_MAX: Final = 14
 SCATTERED: Final = 'the other words are elsewhere in this text; put a "phrase" in quotes'
@@ -76,7 +76,7 @@ def _row(group: Sequence[Finding]) -> Row:
         details.append(f"the last of {len(group):,} times")
     if outcome := _outcome(shown, step_count=len({finding.step.id for finding in group})):
         details.append(outcome)
-    is_loss = shown.kind in ("removed", "not returned") or shown.given == "no"
+    is_loss = shown.kind in LOSSES or shown.given == "no"
     label = _CALL_LABELS[shown.given] if shown.given else shown.kind
     return Row(label, shown.node, shown.step, "; ".join(details), shown.passage, is_loss)
 
@@ -101,6 +101,8 @@ def _outcome(finding: Finding, step_count: int) -> str:
     parts = []
     if finding.kind == "not returned":
         parts.append("its subgraph had them, and its result did not")
+    if finding.kind == "overwritten":
+        parts.append("it read a later version of this memory, which did not have them")
     if finding.still_in:
         more = ", and more" if len(finding.still_in) > _PLACES_NAMED else ""
         parts.append(f"still in: {', '.join(finding.still_in[:_PLACES_NAMED])}{more}")

@@ -8,7 +8,7 @@ said to have lost the words only if its stored value after the step lacks them.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from statehouse.conversations._attribution.causes import text_of_version
@@ -24,7 +24,7 @@ from statehouse.integrations.langgraph._words.matching import (
     unreadable_parts,
 )
 from statehouse.integrations.langgraph._words.model import Finding, Kind, Passage, node_of
-from statehouse.integrations.langgraph._words.steps import ThreadSteps
+from statehouse.integrations.langgraph._words.steps import ThreadSteps, is_whole_run
 from statehouse.models.events import Read
 
 
@@ -45,6 +45,7 @@ class _Holders:
     produced: Passage | None = None
 
     def __bool__(self) -> bool:
+        """Return whether any part has the words now."""
         return bool(self.messages or self.fields or self.files)
 
 
@@ -66,6 +67,8 @@ class StateFollower:
         self._emptied_fields: dict[str, list[str]] = defaultdict(list)
         """By a step's id, the fields that lost the words in it."""
         self._memories: dict[tuple[str, str, str, int], Passage | None] = {}
+        self._memories_with_words: dict[tuple[str, str, str], tuple[Read, Passage]] = {}
+        """For each memory that had the words when it was last read, that read."""
         self._steps_by_commit: dict[int, list[Step]] = defaultdict(list)
         self._was_seen = False
 
@@ -90,8 +93,9 @@ class StateFollower:
     async def _find_removal(self, name: str, writers: Sequence[Step]) -> None:
         """Note the first of a field's writers after which it lacks the words, if there is one.
 
-        Only the first one wrote them, so they cannot come back, and a binary search finds it. A
-        list that only grows is read once, and not after each of its hundreds of writes.
+        `writers[0]` wrote the words, and the others wrote something else. So once the field has
+        lost the words it stays without them, and a binary search finds the step. If the last
+        value still has them, as with a list that only grows, no other value is read.
         """
         if len(writers) < 2 or await self._field_has_words(writers[-1], name) is not False:
             return
@@ -126,23 +130,42 @@ class StateFollower:
         return self._readers[path]
 
     async def reads_of(self, step: Step) -> list[Finding]:
-        """Report a memory with the words that a step read, unless the state had them anyway."""
+        """Report the memories that a step read, if they brought the words or had lost them."""
+        # Reads belong to a commit, which parallel tasks can share. The first of those reports them.
         sharing = self._steps_by_commit[step.commit_ts]
-        if not sharing or step is not sharing[0] or self._has_words(step.path):
+        if not sharing or step is not sharing[0]:
             return []
-        # A read is recorded with its own step, and again with each step that waits for that.
+        # The commit of a subgraph's caller repeats the reads of the subgraph's steps.
         reads = dict.fromkeys(self._memories_read(step))
         for subgraph in step.subgraphs:
             for inner in subgraph.steps:
                 for read in self._memories_read(inner):
                     reads.pop(read, None)
-        passage = best_of([await self._in_memory(read) for read in reads])
-        if passage is None:
-            return []
-        # Parallel tasks can share a commit, which does not say which of them made a read.
+        passages = {read: await self._in_memory(read) for read in reads}
         readers = [other for other in sharing if other.name != INPUT] or sharing
         nodes = " or ".join(dict.fromkeys(map(node_of, readers)))
-        return [Finding(self._sighting(), readers[0], nodes, passage)]
+        findings = []
+        passage = best_of(passages.values())
+        if passage and not self._has_words(step.path):
+            findings.append(Finding(self._sighting(), readers[0], nodes, passage))
+        for lost in self._overwritten(passages):
+            findings.append(Finding("overwritten", readers[0], nodes, lost))
+        return findings
+
+    def _overwritten(self, passages: Mapping[Read, Passage | None]) -> list[Passage]:
+        """Note which memories have the words. Return the old passages of those that lost them."""
+        lost = []
+        for read, passage in passages.items():
+            memory = read.namespace, read.agent_id, read.key
+            is_readable = (*memory, read.version) not in self.unread_memories
+            if passage:
+                self._memories_with_words[memory] = read, passage
+            elif is_readable and memory in self._memories_with_words:
+                earlier_read, earlier_passage = self._memories_with_words[memory]
+                if read.version > earlier_read.version:
+                    lost.append(earlier_passage)
+                    del self._memories_with_words[memory]
+        return lost
 
     def _memories_read(self, step: Step) -> list[Read]:
         commit = self._thread.commits.get(step.commit_ts)
@@ -172,7 +195,9 @@ class StateFollower:
         if passage and not self._has_words(step.path) and not any(returned):
             findings.append(Finding(self._sighting(), step, node_of(step), passage))
         removed = self._apply(step)
-        if passage and step.name != INPUT and self._graphs[step.path].produced is None:
+        # A step that stands for a subgraph's whole run includes the input from its caller.
+        may_be_input = step.name == INPUT or (is_whole_run(step) and any(self._callers(step.path)))
+        if passage and not may_be_input and self._graphs[step.path].produced is None:
             self._graphs[step.path].produced = passage
         losses: list[tuple[Kind, Passage]] = [("removed", lost) for lost in removed]
         kept_inside = best_of(holders.produced for holders in returned if holders)
@@ -214,19 +239,26 @@ class StateFollower:
 
     def _has_words(self, path: str) -> bool:
         """Return whether the state of a graph, or of one that called it, has the words."""
-        for other, holders in self._graphs.items():
-            is_caller = not other or path.startswith(f"{other}|")
-            if holders and (other == path or is_caller):
-                return True
-        return False
+        return bool(self._graphs.get(path)) or any(self._callers(path))
+
+    def _callers(self, path: str) -> list[_Holders]:
+        """Return what has the words in each graph around a subgraph. The outermost has no path."""
+        return [
+            holders
+            for other, holders in self._graphs.items()
+            if other != path and (other == "" or path.startswith(f"{other}|"))
+        ]
 
     async def _places(self, step: Step) -> tuple[str, ...]:
-        """Name what has the words in the state of a step's own graph."""
+        """Name what has the words in the state of a step's graph, and in its callers' messages."""
         holders = self._graphs[step.path]
         places = [passage.place for passage in (*holders.messages, *holders.files.values())]
         for name, passage in holders.fields.items():
             if await self._field_has_words(step, name):
                 places.append(passage.place)
+        # A subgraph removes a message only from its own copy of the list.
+        for caller in self._callers(step.path):
+            places += [f"{passage.place} of an outer graph" for passage in caller.messages]
         return tuple(dict.fromkeys(places))
 
     def _sighting(self) -> Kind:

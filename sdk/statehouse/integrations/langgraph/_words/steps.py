@@ -77,7 +77,8 @@ async def read_steps(
 def is_whole_run(step: Step) -> bool:
     """Return whether a step stands for nodes whose results were not stored one by one.
 
-    That is so with `durability="exit"`. The id of a single task's step is TASK@COMMIT.
+    That is so with `durability="exit"`. Such a step has the plain id of a checkpoint. A single
+    task's step has the id TASK@COMMIT, and an id that the decoder had to make up has a slash.
     """
     is_node = step.name not in (INPUT, UPDATE, FORK, EARLIER, "")
     return is_node and step.status == "completed" and "@" not in step.id and "/" not in step.id
