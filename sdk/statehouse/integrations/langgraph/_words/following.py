@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 
 _END_CHARS: Final = 120
 _NOT_SEEN: Final = (
-    "These words were not found in the thread, or in the memories that its steps read."
+    "These words were not found in the thread, or in the memories that its steps read,"
+    " as far as you may read those."  # The node leaves out other reads without a trace.
 )
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
 _NO_CALLS: Final = "This run has no recorded model call."
