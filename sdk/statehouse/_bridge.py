@@ -115,7 +115,8 @@ async def erase_examined(
         examined_at=examined_at,
     )
     await _session(client).run(ownership.check_erasure, client.namespace, agent_id, change)
-    return await _session(client).run(erasure.erase, request, 0, None)
+    status: ErasureStatus = await _session(client).run(erasure.erase, request, 0, None)
+    return status
 
 
 def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded) -> None:
