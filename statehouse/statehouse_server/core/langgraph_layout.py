@@ -66,13 +66,19 @@ def newest_checkpoint_id(value: bytes) -> str | None:
     return checkpoint_id
 
 
-def delta_channels(value: bytes) -> frozenset[str] | None:
-    """Returns the channels that a checkpoint may rebuild from an ancestor; None for other data."""
+def delta_channels(value: bytes, *, infers_for_updates: bool = True) -> frozenset[str] | None:
+    """Returns the channels that a checkpoint may rebuild from an ancestor; None for other data.
+
+    Before LangGraph 1.2.13, a checkpoint of `update_state` does not list them. They are then
+    inferred only with `infers_for_updates`.
+    """
     record = _parsed(value, _Checkpoint)
     if record is None:
         return None
-    if "serialized" in record.metadata:
-        # The list of delta channels may be encrypted, but each has a version and no value.
+    is_update = bytes(record.metadata.get("source", b"")) == b'"update"'
+    is_unlisted = is_update and "counters_since_delta_snapshot" not in record.metadata
+    if "serialized" in record.metadata or (is_unlisted and infers_for_updates):
+        # The list of delta channels is missing or encrypted, but each has a version and no value.
         empty = record.channel_versions.keys() - record.values.keys()
         return frozenset(name for name in empty if not name.startswith(_TRIGGERS))
     counters = record.metadata.get("counters_since_delta_snapshot", b"{}")

@@ -7,7 +7,7 @@ import json
 
 import pytest
 from statehouse_server.core.errors import RequestError
-from statehouse_server.core.feature_levels import COPIES_LEVEL, KEPT_CHUNKS_LEVEL
+from statehouse_server.core.feature_levels import COPIES_LEVEL, KEPT_CHUNKS_LEVEL, UPDATES_LEVEL
 from statehouse_server.core.model import Committed, Expectation
 from statehouse_server.core.system_records import Fork, Label, Removal, Rule
 
@@ -51,6 +51,21 @@ def test_only_a_delta_channel_keeps_its_replaced_versions(history):
     history.trim()
     assert is_kept(history, "a", DELTA, first_ts)
     assert not is_kept(history, "a", PLAIN, first_ts)
+
+
+@pytest.mark.parametrize("level", [UPDATES_LEVEL - 1, UPDATES_LEVEL])
+def test_a_snapshot_stays_if_an_old_update_does_not_list_its_channel(tmp_path, monkeypatch, level):
+    monkeypatch.setattr(writing, "FEATURE_LEVEL", level)
+    history = History(InMemory(tmp_path))
+    history.commit(system_operation(Rule("", "", versions=1)))
+    snapshot_ts = put_checkpoint(history, 1)
+    record = {"values": {"topic": []}, "metadata": {"source": "update"}}
+    record["channel_versions"] = {"messages": 2, "topic": 2}
+    update = write("langgraph/checkpoint//2", json.dumps(record).encode())
+    history.commit(update, write(PLAIN, b"2"), delete(DELTA))
+    history.trim()
+    assert is_kept(history, "a", DELTA, snapshot_ts) == (level >= UPDATES_LEVEL)
+    assert not is_kept(history, "a", PLAIN, snapshot_ts)
 
 
 @pytest.mark.parametrize("level", [COPIES_LEVEL - 1, COPIES_LEVEL])
