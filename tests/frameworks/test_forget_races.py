@@ -6,10 +6,11 @@ from uuid import uuid4
 import pytest
 from statehouse._calls import erasure
 from statehouse.forgetting import ForgetIncompleteError, forget
+from statehouse.forgetting._customer.plan import Planner
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import StaleOwnerError, Statehouse
+from statehouse import AsyncLease, StaleOwnerError, Statehouse
 from tests.frameworks.forget_support import history_of, write_in_run
 
 ADA = {"metadata": {"user_id": "ada"}, "reason": "request"}
@@ -41,8 +42,8 @@ def before_erasures(monkeypatch):
     return install
 
 
-def say(client, name, user):
-    chat = Chat(name, client, metadata={"user_id": user})
+def say(client, name, user, **metadata):
+    chat = Chat(name, client, metadata={"user_id": user} | metadata)
     chat.append({"role": "user", "content": f"from-{user}"})
 
 
@@ -52,7 +53,7 @@ def said_in(client, name):
 
 def report_of(client, **arguments):
     try:
-        return forget(client, **ADA, **arguments)
+        return forget(client, **ADA | arguments)
     except ForgetIncompleteError as error:
         return error.report
 
@@ -122,11 +123,71 @@ def test_a_thread_that_only_its_customer_keeps_writing_is_erased(client, before_
     say(client, "room", "bob")  # No claim is left.
 
 
-def test_a_busy_thread_that_turns_out_to_be_shared_is_released(client, before_erasures):
+@pytest.fixture
+def before_plans(monkeypatch):
+    """Call a function before each plan, which is where a claim would stop a writer."""
+
+    def install(action):
+        read = Planner.read
+
+        async def preempted(*arguments, **options):
+            action()
+            return await read(*arguments, **options)
+
+        monkeypatch.setattr(Planner, "read", preempted)
+
+    return install
+
+
+@pytest.mark.parametrize("thread", ["room", "copy"])
+def test_a_customer_who_joins_a_busy_thread_is_never_stopped(
+    client, before_erasures, before_plans, thread
+):
     say(client, "room", "ada")
-    before_erasures(*[turn_of(client, "ada")] * 2, turn_of(client, "bob"))
-    assert names(report_of(client).shared) == ["chat/room"]
-    say(client, "room", "bob")
+
+    def join():
+        if thread == "copy":
+            client.fork("chat/room", "chat/copy")
+        say(client, thread, "bob")
+        before_plans(lambda: say(client, "room", "bob"))
+
+    before_erasures(*[turn_of(client, "ada")] * 2, join)
+    assert "chat/room" in names(report_of(client).shared)
+
+
+def test_a_thread_is_not_claimed_because_a_fork_that_stays_is_busy(
+    client, before_erasures, before_plans
+):
+    say(client, "room", "ada", plan="free")
+    # The fork stays because its name was used before, and the filter does not match its plan.
+    client.put("chat/copy", "key", "unrelated")
+    client.remove_agent("chat/copy")
+    client.fork("chat/room", "chat/copy")
+    say(client, "copy", "ada", plan="pro")
+    holders = []
+    before_plans(lambda: holders.extend(lease.holder for lease in client.leases.list("chat/room")))
+    before_erasures(*[lambda: say(client, "copy", "ada", plan="pro")] * 4)
+    report = report_of(client, metadata={"user_id": "ada", "plan": "free"})
+    assert names(report.erased) == ["chat/room"]
+    assert holders == []
+
+
+def test_a_claimed_thread_that_was_joined_at_the_last_moment_is_released_at_once(
+    client, before_erasures, monkeypatch
+):
+    for name in ("a", "room"):
+        say(client, name, "ada")
+    acquire = AsyncLease.acquire
+
+    async def join_and_acquire(claim):
+        say(client, "room", "bob")
+        before_erasures(lambda: None, lambda: say(client, "room", "bob"))
+        return await acquire(claim)
+
+    monkeypatch.setattr(AsyncLease, "acquire", join_and_acquire)
+    before_erasures(*[turn_of(client, "ada")] * 3)
+    report = report_of(client)
+    assert (names(report.erased), names(report.shared)) == (["chat/a"], ["chat/room"])
     assert said_in(client, "room").count("from-bob") == 2
 
 

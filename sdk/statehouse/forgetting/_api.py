@@ -136,8 +136,8 @@ async def forget_many(
 
     They share the search for their texts, the scan for the readers of their memories, and the wait
     for the disks. It erases nothing that those calls, made in this order, would spare. The reports
-    are read at the end, so a check may pass because another customer of the batch was erased.
-    After a crash or a cancellation, make the same call again.
+    are read at the end, so a check may pass, or a proposal be gone, because another customer of the
+    batch was erased. After a crash or a cancellation, make the same call again.
 
     **A customer's error is returned, not raised**, and stops no other. So look at every result.
 
@@ -146,7 +146,8 @@ async def forget_many(
         customers: For each customer, a dict of the arguments of `forget`, such as
             `{"metadata": {"user_id": "u217"}, "reason": "request 4711"}`.
         dry_run: Only report what `forget` would erase and leave for each, if they were alone.
-        timeout: As for `forget`.
+        timeout: As for `forget`. A member that has not cleared its disk is a problem for every
+            customer, because one's data may have gone with another's.
         on_progress: Called often, with a line of text that describes the current step. It may name
             a thread or a memory.
 
@@ -194,13 +195,17 @@ def _request(customer: Customer) -> Request:
     memories = customer.get("memories", ())
     if not isinstance(memories, Iterable):
         raise _invalid(_MEMORIES_ADVICE)
+    # The text "false", as from a CSV file, would count as true and erase other users' messages.
+    include_shared = customer.get("include_shared") or False
+    if include_shared not in (True, False):
+        raise _invalid("include_shared must be True or False")
     return Request(
         ThreadFilter(
             where=_conditions(customer.get("metadata") or {}),
             tag=_strings(customer.get("tags", ()), "tags"),
         ),
         memories=tuple(_memory_name(memory) for memory in memories),
-        include_shared=customer.get("include_shared", False),
+        include_shared=include_shared,
         erase=frozenset(_strings(customer.get("erase", ()), "erase")),
         keep=frozenset(_strings(customer.get("keep", ()), "keep")),
         checks=_strings(customer.get("check", ()), "check"),

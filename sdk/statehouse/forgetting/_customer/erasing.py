@@ -7,13 +7,15 @@ plan listed are erased. After a conflict, the caller plans again.
 The node cannot tell whose a write is, so the customer's own writes are conflicts too. An item that
 keeps changing is therefore treated differently, but is still never erased unexamined:
 
-- A thread is claimed, which stops its writers until the next plan has decided about it.
+- A thread is claimed, which stops its writers until the next plan has decided about it. That fails
+  their runs, so it is done only once a plan that was read after the conflict still selects it.
 - A memory loses only the versions that the plan examined, which needs no condition. A thread cannot
   be cut like that, because its later checkpoints build on the earlier ones.
 """
 
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -77,14 +79,22 @@ class Eraser:
         self._metadata = metadata
         self._progress = progress
         self._conflicts: Counter[Address] = Counter()
-        self._claims = AsyncExitStack()
+        self._changed_agents: set[str] = set()
+        """The agents whose changes caused the latest conflict."""
+        self._claims: dict[str, AsyncLease] = {}
 
-    async def release_claims(self) -> None:
-        """Let the writers of the busy threads that were not erased go on."""
-        await self._claims.aclose()
+    async def release_claims(self, *, keep: Collection[str] = ()) -> None:
+        """Let the writers of the claimed threads go on, except of those in `keep`."""
+        for agent_id in self._claims.keys() - keep:
+            with suppress(StatehouseError):  # The removal of its agent has ended it.
+                await self._claims.pop(agent_id).release()
 
     async def erase(self, items: list[Item], *, examined_at: int) -> list[Item]:
         """Erase items in order, without waiting for the disks, and note each result.
+
+        Args:
+            items: What the latest plan selects, and is not erased yet.
+            examined_at: The last commit before that plan was read.
 
         Returns:
             The first item that has changed since `examined_at`, and all after it.
@@ -92,6 +102,7 @@ class Eraser:
         Raises:
             StatehouseError: The cluster no longer answers.
         """
+        await self.release_claims(keep={agent for item in items for agent in item.agent_ids})
         erased: set[Address] = set()
         for index, item in enumerate(items):
             self._progress(f"{index + 1:,} of {len(items):,}")
@@ -115,12 +126,13 @@ class Eraser:
             if part.address in erased:
                 continue
             is_busy = self._conflicts[item.address] >= _BUSY_CONFLICTS
+            if is_busy and _is_removed(item) and agent_id in self._changed_agents:
+                await self._try_claim(agent_id)
             try:
                 status = await self._commit(part, examined_at, is_busy=is_busy)
-            except ConflictError:
+            except ConflictError as error:
                 self._conflicts[item.address] += 1
-                if self._conflicts[item.address] >= _BUSY_CONFLICTS and _is_removed(item):
-                    await self._try_claim(agent_id)
+                self._changed_agents = {conflict.agent_id for conflict in error.conflicts}
                 raise
             except PermissionDeniedError:
                 if part.address == item.address:
@@ -149,16 +161,18 @@ class Eraser:
         except ConflictError:
             if _is_removed(item) or not is_busy:
                 raise
+        # A memory that keeps changing loses only the versions that the plan examined.
         before = examined_at + 1
         return await self._client.erase(
             **address.erase_scope(), before=before, timeout=0, **metadata
         )
 
     async def _unwritten_through(self, namespace: Address, examined_at: int) -> int:
-        """Return the latest commit if a memory namespace has no newer value, else `examined_at`.
+        """Return the latest commit up to which a memory namespace is known to be as examined.
 
-        For the node, every erasure in an agent changes all its ranges. Without this, the erasure of
-        `memories/u1` would make the next customer of a batch plan again for `memories/u2`.
+        `memories/u1` and `memories/u2` are two prefixes in one agent, and the node takes an erasure
+        of either for a change of both. So each customer of a batch would conflict with the one
+        before. This avoids that by checking for itself that no value was written since the plan.
         """
         head = await self._client.head()
         versions = await memories.readable_versions(self._client, namespace)
@@ -167,15 +181,12 @@ class Eraser:
 
     async def _try_claim(self, agent_id: str) -> None:
         """Stop an agent's writers, unless it is claimed already or the caller may not write it."""
+        if agent_id in self._claims:
+            return
         claim = self._client.claim(agent_id, timeout=0, holder="forget")
         with suppress(StatehouseError):
             await claim.acquire()
-            self._claims.push_async_callback(_release, claim)
-
-
-async def _release(claim: AsyncLease) -> None:
-    with suppress(StatehouseError):  # The removal of its agent has ended it.
-        await claim.release()
+            self._claims[agent_id] = claim
 
 
 def _is_removed(item: Item) -> bool:

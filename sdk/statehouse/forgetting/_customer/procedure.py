@@ -173,10 +173,11 @@ class Procedure:
         self._now = now
         # A search for a number counts more values as unsearchable, which must not fail the
         # customers who check none. So those have a search of their own.
-        self._searches = {kind: search or check.Search() for kind in (False, True)}
+        self._searches = {has_number: search or check.Search() for has_number in (False, True)}
         self._erased: list[Item] = []
         """What the batch has erased so far, or may have."""
         self._early_errors: dict[Job, StatehouseError] = {}
+        """Why a job's first plan was rejected. It may pass once earlier jobs are erased."""
 
     async def preview(self) -> None:
         """Report what each job would erase and leave, if it were the only one."""
@@ -213,7 +214,7 @@ class Procedure:
     async def _search(
         self, phase: Callable[[list[Job], ProgressCallback], Awaitable[None]]
     ) -> None:
-        """Run a phase for the jobs of each search."""
+        """Run a phase for the jobs that check only words, then for those that check a number."""
 
         def uses(has_number: bool, job: Job) -> bool:
             return bool(job.request.checks) and check.has_number(job.request.checks) == has_number
@@ -232,7 +233,7 @@ class Procedure:
             job.found = found.only([numbers[text] for text in job.request.checks])
 
     async def _find_texts_for_decisions(self, jobs: list[Job], progress: ProgressCallback) -> None:
-        # What a search finds is only proposed, so this one matters only if a proposal is accepted.
+        """Search before erasing, if a job's `erase` may name something that only a search finds."""
         if any(job.request.erase for job in jobs):
             await self._find_texts(jobs, progress)
         for job in jobs:
@@ -251,10 +252,10 @@ class Procedure:
         await _reject_ineffective_decisions(self._client, job.report)
 
     async def _plan_early(self, job: Job, progress: ProgressCallback) -> None:
+        """Plan before any job has erased. An invalid decision fails a job only at its turn."""
         try:
             await self._plan(job, progress)
         except InvalidRequestError as error:
-            # A decision may apply once the customers before this one are erased.
             self._early_errors[job] = error
 
     async def _read_plan(self, job: Job, progress: ProgressCallback) -> Report:
@@ -297,6 +298,7 @@ class Procedure:
     async def _find_versions(
         self, job: Job, progress: ProgressCallback, *, is_preview: bool = False
     ) -> None:
+        """Note the versions of a job's memories that a recorded request may quote."""
         erased = _memories_in(job.erased_items)
         to_erase = _memories_in(job.report.having("selected")) if is_preview else []
         # If an earlier attempt cannot be read back, only the decisions lead to what it has erased.
@@ -370,7 +372,8 @@ class Procedure:
                 )
             except NotFoundError:  # It was erased so long ago that retention removed its name.
                 continue
-            for job, _ in erased:
+            # Even a job that erased nothing waits: its data may have gone with another's thread.
+            for job in jobs:
                 job.waiting = status.waiting
             return
 

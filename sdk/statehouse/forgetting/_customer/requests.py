@@ -96,8 +96,9 @@ async def readers_of_each(
 ) -> list[set[str]]:
     """Return, for each group of versions, the agents that read any of them. They share the scans.
 
-    A scan names the key, agent and version that were read, which shows whose memory it was. Where
-    it does not, as for a read through a fork, the groups in question get a scan of their own.
+    A scan names the key, agent and version of each read, which usually shows whose memory it was.
+    A read through a fork names the fork instead of the agent that has the memory. If several groups
+    have that key, each of them is then scanned again alone.
     """
     groups_by_key: defaultdict[str, dict[int, list[Versions]]] = defaultdict(dict)
     for index, group in enumerate(groups):
