@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.10.0"
-RELEASE_COMMIT: Final = "4dadb83a"
+RELEASE: Final = "0.11.0"
+RELEASE_COMMIT: Final = "8da9ccc8"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:

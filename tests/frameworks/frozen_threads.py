@@ -68,8 +68,24 @@ def write_retained(client):
     """Store no seed again, so that only the node's rule protects it from retention."""
     with patch.object(current, "seeds_of", AsyncMock(return_value=current.Seeds())):
         write_edited_thread(client)
-    for label in client.labels.list("edited-delta"):
-        client.labels.delete("edited-delta", label.name)
+    write_copied_thread(client)
+
+
+def write_copied_thread(client):
+    """From feature level 6, retention keeps what the copy inherits, and trims the later turns.
+
+    The copy's latest checkpoint is not the one that was written last, because of the rollback.
+    """
+    saver = StatehouseSaver(client)
+    data.chat(saver, "original", 2)
+    rolled_back = data.config("original") | {"metadata": {"run_id": "rolled back"}}
+    data.chat_graph(saver).invoke({"messages": ["never mind"]}, rolled_back)
+    saver.delete_for_runs(["rolled back"])
+    saver.copy_thread("original", "copy")
+    data.chat(saver, "original", 2)
+    # Savers up to 0.11.0 set such a label, which no longer keeps anything.
+    client.labels.set("original", "langgraph/latest/")
+    data.chat(saver, "original", 1)
 
 
 def write_langgraph(client):

@@ -16,7 +16,7 @@ from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
 from statehouse.cli.main import run as statehousectl
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.errors import InvalidRequestError
+from statehouse.errors import InvalidRequestError, TrimmedError
 from statehouse.forgetting._customer.model import Request
 from statehouse.forgetting._customer.procedure import preview
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
@@ -138,6 +138,17 @@ def test_recorded_requests_are_read_and_continued(url, capsys):
         [f"It is Friday.\n{RULES}", "Which dessert?"],
         [f"It is Sunday.\n{RULES}", "And to drink?"],
     ]
+
+
+@pytest.mark.parametrize("url", frozen.releases_since("0.12.0"), indirect=True)
+def test_a_copy_continues_after_retention_has_trimmed_its_original(url):
+    with Statehouse(url, "retained") as client:
+        (label,) = client.labels.list("original")
+        with pytest.raises(TrimmedError):
+            client.scan_prefix("original", "langgraph/channel/", at=label.commit_ts)
+        graph = data.chat_graph(StatehouseSaver(client))
+        messages = texts(graph.invoke({"messages": ["more"]}, data.config("copy")))
+    assert [text.rstrip(".") for text in messages[::2]] == ["question 0", "question 1", "more"]
 
 
 def test_chat(url):
