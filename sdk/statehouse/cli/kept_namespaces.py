@@ -105,8 +105,8 @@ class Tally:
         self.counts = {name: _Count() for name in names}
         self.last_us = 0
         self._saved = saved
-        # A run that was killed between writing the two files has counted commits, but has not
-        # printed their erasures.
+        # `verify` saves these counts and the witness in two files, and then prints the erasures. If
+        # it was killed in between, one file is ahead, so list the erasures since the older one.
         self._reported_ts = min(saved.through, witnessed_ts)
 
     def add(self, link: Link, body: Body) -> None:
@@ -114,7 +114,8 @@ class Tally:
         if not self.counts:
             return
         is_old = link.last <= self._saved.through
-        # The commits whose times would give it away may have been passed off as trimmed.
+        # Compare with the time that the last run saved, and not only with the previous commit. A
+        # forger who back-dates a commit could make the commits before it look trimmed.
         if not is_old and body.committed_at_us < self._saved.through_us:
             raise back_dated_error(link.last, self._saved.through)
         self.last_us = body.committed_at_us
