@@ -7,7 +7,6 @@ replaced chunks again; see `_format/seeds.py`. The node keeps all else that a th
 needs.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -44,6 +43,7 @@ class Seeds:
             that say how the restored seeds are cut.
         missing_parent: The id of the checkpoint at which the way to a seed ends, because it is not
             stored. Otherwise empty.
+        lost: The channels whose seed was trimmed or erased.
     """
 
     layouts: dict[str, Layout] = field(default_factory=dict)
@@ -51,6 +51,7 @@ class Seeds:
     chunks: dict[str, bytes] = field(default_factory=dict)
     current: list[Any] = field(default_factory=list)
     missing_parent: str = ""
+    lost: set[str] = field(default_factory=set)
 
 
 async def seeds_of(
@@ -60,7 +61,7 @@ async def seeds_of(
     parent_id: str | None,
     channels: set[str],
 ) -> Seeds:
-    """Read the seeds of a new checkpoint's delta channels. Unreadable ones are left out."""
+    """Read the seeds of a new checkpoint's delta channels."""
     seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
     walk = await ancestors(client, None, graph, start, channels)
     if walk.is_broken:
@@ -68,7 +69,7 @@ async def seeds_of(
     for name, record in walk.seeds.items():
         rows = present = await channel_rows(client, graph, record, name, None)
         restored_at = walk.restored_at[name]
-        with suppress(LostValueError):
+        try:
             if _has_changed(present, since=record.commit_ts):
                 seed = await read_seed(
                     client, graph, record, name, restored_at, cached=by_key(present)
@@ -76,13 +77,19 @@ async def seeds_of(
                 check_well_formed(graph, record, name, seed.value)
                 rows = list(seed.chunks.values())
             ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
-            kept = _count_equal(rows, present)
-            seeds.current += present[:kept]
-            seeds.chunks |= {row.key: row.value for row in rows[kept:]}
-            last_stored_at = max(seed_commits(record.commit_ts, restored_at))
-            if rows[kept:] or _has_changed(present, since=last_stored_at):
-                seeds.restored.add(name)
-                seeds.current.append(record)
+        except LostValueError:
+            # If an erasing prune has rewritten the record meanwhile, it has stored the seed again.
+            now = await client.get_state(graph.thread, record.key, preview_bytes=0)
+            if now.commit_ts == record.commit_ts:
+                seeds.lost.add(name)
+            continue
+        kept = _count_equal(rows, present)
+        seeds.current += present[:kept]
+        seeds.chunks |= {row.key: row.value for row in rows[kept:]}
+        last_stored_at = max(seed_commits(record.commit_ts, restored_at))
+        if rows[kept:] or _has_changed(present, since=last_stored_at):
+            seeds.restored.add(name)
+            seeds.current.append(record)
     return seeds
 
 

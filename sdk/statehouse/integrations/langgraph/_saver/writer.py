@@ -176,7 +176,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
 
     Raises ConflictError if another checkpoint was committed after `state` was read, a key in
     `versions` has another version, or a fence rejects the commit. Raises TooLargeError if it has
-    too much new data, and LostValueError if it builds on a deleted checkpoint.
+    too much new data, and LostValueError if it builds on a deleted or trimmed checkpoint.
     """
     client, codec, graph = write.client, write.codec, write.graph
     state, new = write.state, write.checkpoint
@@ -190,8 +190,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     is_linear = state is not None and state.checkpoint_id == new.parent_id
     unseeded = set() if is_linear else new.deltas.difference(values, new.lost)
     seeds = await current.seeds_of(client, graph, checkpoint_id, new.parent_id, unseeded)
-    if write.ancestors_read_at and seeds.missing_parent:
-        await _check_never_stored(client, graph, seeds.missing_parent)
+    if write.ancestors_read_at:
+        await _check_seeds(client, graph, seeds)
     chunks |= seeds.chunks
     retained = _last_snapshots(new, state, seeds) | channels
     entries = [append.entries for append in appends if append.entries]
@@ -263,6 +263,17 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
             cluster_id=location_of(client).cluster_id,
         ),
     )
+
+
+async def _check_seeds(client: AsyncStatehouse, graph: GraphKeys, seeds: current.Seeds) -> None:
+    """Raise LostValueError if a prune or retention has taken what a run had just loaded."""
+    if seeds.missing_parent:
+        await _check_never_stored(client, graph, seeds.missing_parent)
+    if seeds.lost:
+        raise LostValueError(
+            f"thread {graph.thread}: the DeltaChannel {min(seeds.lost)} builds on a snapshot that"
+            " was erased or trimmed. Nothing was written; continue from the latest checkpoint"
+        )
 
 
 async def _check_never_stored(client: AsyncStatehouse, graph: GraphKeys, ancestor_id: str) -> None:
