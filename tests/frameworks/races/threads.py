@@ -1,0 +1,251 @@
+"""The scene of LangGraph's saver: a thread of three turns, and a copy of it."""
+
+from functools import cache
+from typing import Annotated, NamedTuple, TypedDict
+from unittest.mock import patch
+
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.channels.delta import DeltaChannel
+from langgraph.graph import START, StateGraph
+from langgraph.graph.message import add_messages
+from statehouse.integrations.langgraph import StatehouseSaver, acorrect_threads
+from statehouse.integrations.langgraph._saver import deletion
+
+from tests.frameworks.races.model import Call, Scene, Then, markers, unchanged
+from tests.frameworks.races.scheduler import unscheduled
+
+HISTORY = ("q1", "a1", "q2", "a2", "q3", "a3")
+"""The questions and answers. The first turn also sets a note, which the second replaces."""
+
+MESSAGE_LENGTH = 700
+"""Long enough that checkpoints share chunks, and read replaced ones from the history."""
+
+
+def _add_all(messages, writes):
+    return add_messages(messages or [], [message for write in writes for message in write])
+
+
+CHANNELS = {
+    "list": add_messages,
+    "subgraph": add_messages,
+    # The only snapshot is in the third turn. One in the raced turn would hide lost ancestors.
+    "delta": DeltaChannel(_add_all, snapshot_frequency=5),
+    "snapshots": DeltaChannel(_add_all, snapshot_frequency=2),
+    "no_snapshot": DeltaChannel(_add_all, snapshot_frequency=50),
+}
+"""The kinds of graph, and how each stores its messages."""
+
+
+@cache
+def graph_of(kind):
+    class Values(TypedDict):
+        messages: Annotated[list, CHANNELS[kind]]
+        note: str
+
+    def one_node(node):
+        return StateGraph(Values).add_node("bot", node, input_schema=Values).add_edge(START, "bot")
+
+    async def answer(values):
+        question = values["messages"][-1]
+        reply = AIMessage(question.content.replace(":q", ":a"), id=f"answer to {question.id}")
+        return {"messages": [reply]}
+
+    async def delegate(values):
+        result = await subgraph.ainvoke({"messages": values["messages"][-1:]})
+        return {"messages": result["messages"][-1:]}
+
+    subgraph = one_node(answer).compile(checkpointer=True)
+    return one_node(delegate if kind == "subgraph" else answer).compile()
+
+
+class State(NamedTuple):
+    thread: tuple = HISTORY
+    copy: tuple = ()
+    later_copy: tuple = ()
+
+
+class Thread(Scene):
+    """Each call has a saver of its own, as if it ran in another process."""
+
+    def __init__(self, node, namespace, *, graph, erase=False, small_batches=False):
+        super().__init__(node, namespace, erase=erase)
+        self._graph = graph_of(graph)
+        self._names = ["thread"]
+        """The threads that may exist, named like the fields of `State`."""
+        self._may_be_pruned = False
+        self._reader = self._app(cache_bytes=0)
+        self._writer = self._app()
+        """Has written the thread, and so has it in its cache."""
+        if small_batches:
+            # A short run then takes several commits to delete, as one of a thousand keys does.
+            self.cleanup.enter_context(patch.object(deletion, "OPERATIONS_MAX", 3))
+
+    async def set_up(self):
+        await self._ask(self._writer, "1", note=self.text("note"))
+        self._after_first_turn = (await self._saver().aget_tuple(_config("thread"))).config
+        await self._ask(self._writer, "2", note="replaced")
+        await self._ask(self._writer, "3")
+        return State()
+
+    async def read(self):
+        found = {}
+        for name in self._names:
+            snapshot = await self._reader.aget_state(_config(name))
+            found[name] = _messages(snapshot.values)
+        return State(**found)
+
+    async def go_on(self, state, possible_states):
+        """Copy the thread, and continue the original, so that retention has something to trim."""
+        await self._saver().acopy_thread("thread", "later_copy")
+        self._names.append("later_copy")
+        messages = await self._ask(self._writer, "9")
+        # LangGraph may drop or apply the pending writes of a turn that was cut short.
+        is_continued = any(messages == (*each.thread, "q9", "a9") for each in possible_states)
+        assert is_continued, f"the next turn has returned {messages}"
+        return State(messages, state.copy, later_copy=state.thread)
+
+    # -- Calls
+
+    def turn(self):
+        def load(state, _result):
+            return [Then(state, _answering(state.thread, "4"))]
+
+        return Call(lambda: self._ask(self._writer, "4"), load, is_repeatable=False)
+
+    def edit(self):
+        """Replace the second question, which makes a branch from an earlier checkpoint."""
+
+        def load(state, _result):
+            yield Then(state, _answering(HISTORY[:2], "5"))
+            if self._may_be_pruned:
+                # LangGraph starts from nothing if it does not find the checkpoint.
+                yield Then(state, _answering((), "5"))
+
+        def run():
+            return self._ask(self._app(), "5", config=self._after_first_turn)
+
+        return Call(run, load, is_repeatable=False)
+
+    def copy(self):
+        def step(state, _result):
+            return [state._replace(copy=state.thread)]
+
+        self._names.append("copy")
+        return Call(lambda: self._saver().acopy_thread("thread", "copy"), step, is_repeatable=False)
+
+    def prune(self):
+        self._may_be_pruned = True
+        return Call(lambda: self._saver().aprune(["thread"]), unchanged, self.if_erasing("note"))
+
+    def rollback(self):
+        """Delete the third run."""
+
+        def step(state, _result):
+            if state.thread in (HISTORY, HISTORY[:-1]):
+                # The answer may go before the question.
+                yield Then(state._replace(thread=state.thread[:-1]), step)
+                if self._may_be_pruned:
+                    # Then no earlier checkpoint is left to go back to.
+                    yield Then(state._replace(thread=()), step)
+            else:
+                # A turn that has continued from the run keeps its messages.
+                yield state
+
+        def erases(_result, state):
+            return set(self.if_erasing("q3", "a3")) - {*state.thread, *state.copy}
+
+        return Call(lambda: self._saver().adelete_for_runs(["run 3"]), step, erases)
+
+    def delete(self):
+        return self._deleting(lambda: self._saver().adelete_thread("thread"))
+
+    def delete_with_claim(self):
+        """The holder of a claim deletes the thread's keys, and leaves its agent."""
+
+        async def run():
+            saver = self._saver()
+            with unscheduled():
+                claim = saver.aclaim("thread")
+                holder = await claim.__aenter__()
+            try:
+                await holder.adelete_thread("thread")
+            finally:
+                with unscheduled():
+                    await claim.__aexit__(None, None, None)
+
+        return self._deleting(run)
+
+    def correct(self):
+        async def run():
+            await acorrect_threads(self._app(), ["thread"], {"90 days": "30 days"})
+
+        return Call(run, unchanged)
+
+    def retention(self):
+        async def run():
+            await self.client.retention.set(versions=1)
+            with unscheduled():
+                await self.node.trim([])
+
+        return Call(run, unchanged)
+
+    def _deleting(self, run):
+        def step(state, _result):
+            if not self.erase:
+                yield state._replace(thread=())
+                return
+            # The copy loses what it has inherited, before or after the thread goes.
+            yield Then(state._replace(thread=()), erase_copy)
+            if state.copy:
+                yield Then(state._replace(copy=()), step)
+
+        def erase_copy(state, _result):
+            is_inherited = state.copy[:1] == HISTORY[:1]
+            return [Then(state._replace(copy=()) if is_inherited else state, unchanged)]
+
+        return Call(run, step, self.if_erasing("note", *HISTORY))
+
+    def _saver(self, **options):
+        return StatehouseSaver(self.client, erase_on_delete=self.erase, **options)
+
+    def _app(self, **options):
+        return self._graph.copy({"checkpointer": self._saver(**options)})
+
+    async def _ask(self, app, number, config=None, **values):
+        text = f"{self.text(f'q{number}')} Do returns take 90 days?".ljust(MESSAGE_LENGTH, ".")
+        values["messages"] = [HumanMessage(text, id=f"question {number}")]
+        metadata = {"user_id": "ada", "run_id": f"run {number}"}
+        config = (config or _config("thread")) | {"metadata": metadata}
+        return _messages(await app.ainvoke(values, config, durability="sync"))
+
+
+def _answering(loaded, number):
+    """Return the step with which a turn begins to write: its input, its question, its answer."""
+    messages = (*loaded, f"q{number}", f"a{number}")
+
+    def writing(length):
+        def step(state, result):
+            had_messages = length > len(loaded) and length > 1
+            if had_messages and not state.thread:
+                return  # A turn does not bring back a thread that was deleted while it ran.
+            written = state._replace(thread=messages[:length])
+            if length < len(messages):
+                yield Then(written, writing(length + 1))
+            elif result == messages:
+                yield written
+
+        return step
+
+    def begin(state, result):
+        if state.thread or not loaded:
+            yield from writing(len(loaded))(state, result)
+
+    return begin
+
+
+def _config(thread):
+    return {"configurable": {"thread_id": thread}}
+
+
+def _messages(values):
+    return markers([message.content for message in values.get("messages") or []])
