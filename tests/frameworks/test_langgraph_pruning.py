@@ -118,7 +118,7 @@ def test_retention_keeps_a_copy_of_a_turn_that_ran_beside_a_prune(tmp_path, monk
 
 @pytest.mark.parametrize(
     ("kind", "read"),
-    [(Deltas, "channel_rows"), (Chat, "channel_rows"), (MessagesState, "read_chunks")],
+    [(Deltas, "_read_channel"), (Chat, "channel_rows"), (MessagesState, "read_chunks")],
 )
 def test_a_prune_may_end_between_the_reads_of_a_record_and_its_chunks(statehouse, kind, read):
     thread, original = Thread(statehouse, kind=kind, turns=3), getattr(reader, read)
