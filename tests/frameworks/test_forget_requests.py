@@ -473,6 +473,7 @@ def test_a_key_in_the_cause_of_an_error_is_not_stored(client):
     assert not holders(client, "sk-made-up")
 
 
+@pytest.mark.extended
 def test_the_changelogs_commands_erase_a_key_that_0_11_0_stored(client, ctl, monkeypatch):
     def format_as_0_11_0(error):
         return "".join(traceback.format_exception(error))

@@ -194,7 +194,14 @@ ACME_1 = {"metadata": {"tenant": "acme", "user_id": "1"}}
 TENANTS = {"acme": "marker-1", "globex": "marker-2"}
 
 
-@pytest.mark.parametrize("namesake", ["active", "thread deleted", "named by a later run"])
+@pytest.mark.parametrize(
+    "namesake",
+    [
+        "active",
+        pytest.param("thread deleted", marks=pytest.mark.extended),
+        pytest.param("named by a later run", marks=pytest.mark.extended),
+    ],
+)
 def test_the_same_id_in_another_tenant_is_another_customer(client, namesake):
     for tenant, text in TENANTS.items():
         labels = {"tenant": tenant, "user_id": "1"}
@@ -211,6 +218,7 @@ def test_the_same_id_in_another_tenant_is_another_customer(client, namesake):
     assert markers_in(client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_an_exact_call_for_a_tenants_user_succeeds(client):
     for tenant, text in TENANTS.items():
         write_in_run(client, tenant, (tenant, "1"), text, tenant=tenant, user_id="1")

@@ -217,6 +217,7 @@ def test_a_deletion_gives_up_beside_a_thread_that_never_pauses(url, client):
     assert list(StatehouseSaver(client).list(THREAD)) == before
 
 
+@pytest.mark.extended
 def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, capsys):
     graph = two_deltas(StatehouseSaver(client))
     for thread in ("t", "healthy"):
