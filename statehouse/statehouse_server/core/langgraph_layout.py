@@ -52,6 +52,8 @@ def checkpoint_prefix(graph: str) -> str:
 
 _TRIGGERS: Final = ("__", "branch:", "join:")
 """Prefixes of LangGraph's own channels, which are often empty but never delta channels."""
+_SOURCES_OF_UPDATES: Final = (b'"update"', b'"input"', b'"fork"')
+"""`update_state` uses the last two for `as_node="__input__"` and `as_node="__copy__"`."""
 
 
 class _Checkpoint(Struct):
@@ -75,7 +77,7 @@ def delta_channels(value: bytes, *, infers_for_updates: bool = True) -> frozense
     record = _parsed(value, _Checkpoint)
     if record is None:
         return None
-    is_update = bytes(record.metadata.get("source", b"")) == b'"update"'
+    is_update = bytes(record.metadata.get("source", b"")) in _SOURCES_OF_UPDATES
     is_unlisted = is_update and "counters_since_delta_snapshot" not in record.metadata
     if "serialized" in record.metadata or (is_unlisted and infers_for_updates):
         # The list of delta channels is missing or encrypted, but each has a version and no value.

@@ -29,13 +29,8 @@ from statehouse.errors import LostValueError, PermissionDeniedError, TrimmedErro
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import erase_values, remove_if_empty
-from statehouse.integrations.langgraph._format.chunks import (
-    Descriptor,
-    chunk_keys,
-    is_delta_snapshot,
-)
+from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
-    BRANCH,
     CHANNELS,
     CHECKPOINTS,
     DELETIONS,
@@ -44,11 +39,10 @@ from statehouse.integrations.langgraph._format.layout import (
     NEWEST,
     REQUESTS,
     THREAD_KEYS,
-    WHOLE_CHECKPOINT,
     WRITES,
     GraphKeys,
-    delta_channels,
 )
+from statehouse.integrations.langgraph._saver import unlisted_deltas
 from statehouse.integrations.langgraph._saver.erasure import (
     check_no_copies,
     copies_of,
@@ -321,46 +315,9 @@ async def _dependencies(
 
     LangGraph replays the writes since the last ancestor that has a value for the channel.
     """
-    metadata = codec.metadata(record.value["metadata"])
-    channels = delta_channels(metadata)
-    if not channels and metadata.get("source") == "update":
-        channels = await _unnamed_delta_channels(client, codec, graph, record)
+    channels = await unlisted_deltas.all_of_record(client, codec, graph, record)
     walk = await ancestors(client, codec, graph, record, channels)
     return {row.key for row in walk.records}
-
-
-async def _unnamed_delta_channels(
-    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
-) -> set[str]:
-    """Return the delta channels of a checkpoint of `update_state`, judging by its ancestors.
-
-    Before LangGraph 1.2.13, only the checkpoints of a run name them.
-    """
-    stored = record.value["values"]
-    if WHOLE_CHECKPOINT in stored:
-        return set()
-    # LangGraph's own channels, such as `__start__`, are empty most of the time.
-    without_value = {
-        name
-        for name in record.value.get("channel_versions", ())
-        if name not in stored and not name.startswith((BRANCH, "__"))
-    }
-    walk = await ancestors(client, codec, graph, record, without_value)
-    history = [codec.metadata(row.value["metadata"]) for row in walk.records]
-    if not any(metadata.get("source") == "loop" for metadata in history):
-        return without_value  # No run says which they are, so any of them may be one.
-    named = {name for metadata in history for name in delta_channels(metadata)}
-    # A run does not name a channel in the checkpoint that has its snapshot.
-    named |= {name for name, seed in walk.seeds.items() if _may_have_snapshot(seed, name)}
-    return without_value & named
-
-
-def _may_have_snapshot(record: Any, channel: str) -> bool:
-    if channel not in record.value["values"]:
-        return True  # The checkpoint is stored as a single value.
-    kind, header, _ = Descriptor.of(record.value, channel)
-    is_encrypted = "+" in kind  # Such as "msgpack+aes".
-    return is_encrypted or is_delta_snapshot(kind, bytes.fromhex(header))
 
 
 async def _delete(
@@ -518,8 +475,8 @@ async def _chunks_to_keep(
             descriptor = Descriptor.of(record.value, name)
             if not present.issuperset(chunk_keys(graph.channel(name), descriptor)):
                 raise lost_value_error(graph, record, f"channel {name}")
-        deltas = set(delta_channels(codec.metadata(record.value["metadata"])))
-        walk = await ancestors(client, codec, graph, record, deltas - set(record.value["values"]))
+        deltas = await unlisted_deltas.all_of_record(client, codec, graph, record)
+        walk = await ancestors(client, codec, graph, record, deltas)
         if walk.is_broken:
             raise lost_value_error(graph, record, "the history of a channel")
         # In a copy that has the id of a deleted thread, chunks from before that deletion are

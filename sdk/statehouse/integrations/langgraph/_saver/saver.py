@@ -81,6 +81,7 @@ from statehouse.integrations.langgraph._saver import (
     reasons,
     transcripts,
     undeclared,
+    unlisted_deltas,
     writer,
 )
 from statehouse.integrations.langgraph._saver.amendment import Amendment, id_after, require_latest
@@ -341,6 +342,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             if run and not found.parent.exists:
                 # A run sends its next checkpoint even if the fence has rejected the previous one.
                 await run.fence.verify(client)
+            if run is None:  # A run lists its delta channels.
+                unlisted = await unlisted_deltas.missing_from(client, self._codec, graph, new)
+                new = replace(new, unlisted_deltas=frozenset(unlisted))
             versions |= _required_by_deltas(graph, new, found, is_in_run=run is not None)
             checkpoint_ids.check_order(graph, checkpoint_id, parent_id, found)
             if found.parent.exists:

@@ -23,7 +23,8 @@ async def carry_over(
     They stay serialized, because this program may lack their classes. `state` is that of the
     parent, if it is known: then nothing is read unless there is such a value.
     """
-    values, deltas = new.content["channel_values"], new.deltas
+    # Unlisted delta channels are only inferred, which is no reason to drop a value.
+    values, deltas = new.content["channel_values"], new.deltas - new.unlisted_deltas
     missing = {
         (name, version)
         for name, version in new.content.get("channel_versions", {}).items()

@@ -106,11 +106,13 @@ class Checkpoint:
     """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
     decoded_metadata: Mapping[str, Any] | None = None
     """For a rewritten checkpoint, whose `metadata` is in its stored form."""
+    unlisted_deltas: frozenset[str] = frozenset()
+    """Delta channels that its metadata leaves out; see `unlisted_deltas.py`."""
 
     @property
     def deltas(self) -> set[str]:
         """The channels that LangGraph rebuilds from an earlier value and the writes since."""
-        return set(delta_channels(self.decoded_metadata or self.metadata))
+        return {*delta_channels(self.decoded_metadata or self.metadata), *self.unlisted_deltas}
 
     def with_small_metadata(self, codec: Codec) -> Self:
         """Move large metadata fields to a channel, so that unchanged ones are stored only once."""

@@ -54,12 +54,15 @@ def test_only_a_delta_channel_keeps_its_replaced_versions(history):
 
 
 @pytest.mark.parametrize("level", [UPDATES_LEVEL - 1, UPDATES_LEVEL])
-def test_a_snapshot_stays_if_an_old_update_does_not_list_its_channel(tmp_path, monkeypatch, level):
+@pytest.mark.parametrize("source", ["update", "input", "fork"])
+def test_a_snapshot_stays_if_an_old_update_does_not_list_its_channel(
+    tmp_path, monkeypatch, level, source
+):
     monkeypatch.setattr(writing, "FEATURE_LEVEL", level)
     history = History(InMemory(tmp_path))
     history.commit(system_operation(Rule("", "", versions=1)))
     snapshot_ts = put_checkpoint(history, 1)
-    record = {"values": {"topic": []}, "metadata": {"source": "update"}}
+    record = {"values": {"topic": []}, "metadata": {"source": source}}
     record["channel_versions"] = {"messages": 2, "topic": 2}
     update = write("langgraph/checkpoint//2", json.dumps(record).encode())
     history.commit(update, write(PLAIN, b"2"), delete(DELTA))
