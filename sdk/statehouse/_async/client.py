@@ -2008,6 +2008,7 @@ class AsyncStatehouse:
         Raises:
             AgentExistsError: `new_agent_id` is in use.
             AgentNotFoundError: The parent did not exist at that point.
+            ConflictError: Without `at`, the parent was erased or removed during every attempt.
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
