@@ -237,9 +237,14 @@ def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, c
     recipe = section.partition("```python\n")[2].partition("```")[0]
     exec(recipe, {"client": client, "graph": graph})  # the documented code
     assert capsys.readouterr().out == "t is broken: continue it as t-recovered\n"
+    exec(recipe, {"client": client, "graph": graph})
+    assert capsys.readouterr().out == "t is broken: t-recovered exists already\n"
+
     graph.checkpointer.delete_thread("t")
-    continued = graph.invoke({"log": ["three"]}, config_of("t-recovered"))
-    assert continued["log"] == [*expected["log"], "three", "answer"]
+    graph.checkpointer.copy_thread("t-recovered", "t")
+    for thread in ("t-recovered", "t"):
+        continued = graph.invoke({"log": ["three"]}, config_of(thread))
+        assert continued["log"] == [*expected["log"], "three", "answer"]
 
 
 # -- Erasing
