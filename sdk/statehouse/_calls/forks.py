@@ -4,7 +4,6 @@ from statehouse._calls import history
 from statehouse._calls.idempotency import check_unused
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
-from statehouse._values.names import ERASURES_KEY
 from statehouse._wire import requests
 from statehouse.models.events import ForkChange
 from statehouse.models.history import ForkPoint
@@ -24,7 +23,7 @@ async def fork(
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     if at is None:
         # "Now" takes two calls, and an erasure between them would leave the fork without values.
-        tx.require(agent_id, ERASURES_KEY, unchanged_since=point.commit_ts)
+        tx.require_not_erased(agent_id, since=point.commit_ts)
     tx._buffer_system_change(new_agent_id, ForkChange(agent_id, point.commit_ts))
     description = f"the fork {new_agent_id!r} of {agent_id!r}"
     forked_at = await committed(session, tx, description, f"check lineage({new_agent_id!r})")

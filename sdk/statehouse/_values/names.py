@@ -19,9 +19,6 @@ RESERVED: Final = ".statehouse/"
 NAMES: Final = f"{RESERVED}names"
 """The key that stores the names which are shortened in its agent's id."""
 
-ERASURES_KEY: Final = f"{RESERVED}erasures"
-"""Nobody writes this key. In a precondition, it stands for its agent's last erasure or removal."""
-
 SUFFIX_BYTES: Final = 34
 """The length of the suffix that `fit_name` appends: `%%` and 128 bits in hexadecimal."""
 

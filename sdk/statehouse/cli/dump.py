@@ -24,7 +24,6 @@ from statehouse_platform.files import allow_rename, sync, sync_directory
 from statehouse._shared.command_line import Command
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
-from statehouse._values.names import ERASURES_KEY
 from statehouse._verify import body_of
 from statehouse.cli import dump_file, history_file, output
 from statehouse.cli.dump_file import Commit, Dump, Entry
@@ -259,7 +258,7 @@ def _write(
     try:
         for batch in batches:
             tx = client.begin_transaction(**settings.metadata | batch.metadata)
-            tx.require(agent, ERASURES_KEY, unchanged_since=before.commit_ts)
+            tx.require_not_erased(agent, since=before.commit_ts)
             for entry in batch.entries:
                 _buffer(tx, agent, entry, known_at.get(entry.key))
             for ownership in () if commits else contents.ownerships:
@@ -272,7 +271,7 @@ def _write(
         counts = [len(batch.entries) for batch in batches]
         progress = f"stopped after {sum(counts[: len(commits)])} of {counted(sum(counts), 'key')}"
         conflicts = error.conflicts if isinstance(error, ConflictError) else ()
-        if any(conflict.key == ERASURES_KEY for conflict in conflicts):
+        if any(conflict.is_erasure for conflict in conflicts):
             raise click.ClickException(
                 f"{progress}, because agent {agent!r} was removed or some of its values were"
                 " erased. Find out why before you load it again with --merge, which would write"

@@ -17,7 +17,6 @@ from uuid import uuid4
 
 from statehouse import _memories as memories
 from statehouse._values import codec
-from statehouse._values.names import ERASURES_KEY
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -831,9 +830,7 @@ class _RepairRun:
             except ConflictError as error:
                 unchanged = _without_conflicts(batch, error)
                 erased_agents = {
-                    conflict.agent_id
-                    for conflict in error.conflicts
-                    if conflict.key == ERASURES_KEY
+                    conflict.agent_id for conflict in error.conflicts if conflict.is_erasure
                 }
                 if erased_agents and rechecks < memories.RECHECKS_MAX:
                     unchanged = await _without_erased(client, unchanged, erased_agents)

@@ -12,7 +12,6 @@ from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan
 from statehouse._values.embedding import UNKNOWN_MODEL
-from statehouse._values.names import ERASURES_KEY
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.database import utc
@@ -239,7 +238,7 @@ class ItemImporter(Importer):
         tx.require(old.agent_id, old.row.key, version=old.row.version, unchanged_since=read_at)
         if old.row.version and not old.row.exists:
             # Erasing a deleted key leaves its version the same.
-            tx.require(old.agent_id, ERASURES_KEY, unchanged_since=read_at)
+            tx.require_not_erased(old.agent_id, since=read_at)
         return tx
 
 
