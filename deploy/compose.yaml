@@ -8,6 +8,8 @@
 # published ports. For that, and to restore a backup, see docs/operations/containers.md.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
+  # Docker's default driver keeps every line for ever. This one keeps 100 MB for each container.
+  logging: {driver: local}
 x-node: &node
   <<: *image
   # A node exits with 0 when its host shuts down, so on-failure would leave it stopped.

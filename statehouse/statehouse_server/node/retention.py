@@ -118,7 +118,10 @@ class RetentionWorker:
         if not head.rules or head.erasures or not self._node.is_leader():
             return False
         with self._store.view() as view:
-            last_trimmable_ts = view.resolve_time(now_us - limits.DEDUP_WINDOW_US)
+            # A pass stops before the commits of the last timestamp, whose results are kept for
+            # retries. If they counted as new events, a small store's passes would never end.
+            trimmable_us = min(now_us - limits.DEDUP_WINDOW_US, head.committed_at_us - 1)
+            last_trimmable_ts = view.resolve_time(trimmable_us)
             due = is_due(
                 view.sweep, last_trimmable_ts, now_us, is_low_on_space=self._node.is_low_on_space()
             )

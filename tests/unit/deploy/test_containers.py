@@ -73,5 +73,10 @@ def test_compose_publishes_only_on_loopback():
     assert hosts == {"127.0.0.1"}
 
 
+def test_compose_rotates_every_log():
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
+    assert {service["logging"]["driver"] for service in services} == {"local"}
+
+
 def test_no_volume_ties_the_backups_to_a_host():
     assert not find_all("claimName|hostPath", "kubernetes-backup.yaml", "kubernetes-erasures.yaml")

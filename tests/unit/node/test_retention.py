@@ -40,6 +40,36 @@ def test_low_disk_space_triggers_a_sweep_even_without_new_events():
     assert not retention.is_due(sweep, 500, 1_000_000, is_low_on_space=True)
 
 
+@pytest.mark.parametrize("last_batch", [1, 20])
+def test_an_idle_node_that_is_nearly_empty_runs_one_pass(tmp_path, last_batch):
+    now_us = 1_900_000_000_000_000
+
+    async def scenario():
+        nonlocal now_us
+        async with serving(tmp_path, now_us=lambda: now_us) as server:
+            for task in server.node._work:
+                task.cancel()
+            await server.commit(rule("a", duration_us=30 * DAY_US))
+            writer, responses = Writer(), asyncio.Queue()
+            submissions = [writer.submit(write(f"k{n}")) for n in range(last_batch)]
+            server.node.submit(
+                [(codec.decode_submission(each), responses.put_nowait) for each in submissions]
+            )
+            for _ in submissions:
+                assert isinstance(await responses.get(), Committed)
+            now_us += 2 * limits.DEDUP_WINDOW_US
+            # A new worker has not seen the clock jump.
+            node = server.node
+            worker = retention.RetentionWorker(node, node._store, node._retention._expiry)
+            steps = 0
+            while worker._must_trim() and steps < 10:
+                await worker._step()
+                steps += 1
+            assert 1 <= steps <= 2
+
+    asyncio.run(scenario())
+
+
 def test_running_node_trims_and_reclaims_space(tmp_path, monkeypatch):
     asyncio.run(_trim_on_a_running_node(tmp_path, monkeypatch))
 
