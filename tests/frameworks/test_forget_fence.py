@@ -337,10 +337,8 @@ def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, d
     assert bot.texts() == ["Hello", "You said Hello", "First", "You said Hello"]
 
 
-@pytest.mark.parametrize(
-    ("channel", "error"), [("delta", LostValueError), ("transcript", ValueError)]
-)
-def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, channel, error):
+@pytest.mark.parametrize("channel", ["delta", "transcript"])
+def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, channel):
     bot = Bot(client, channel)
     bot.say("Hello")
     expected = []
@@ -352,7 +350,7 @@ def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, c
         expected.extend(Context().run(bot.texts))
 
     bot.meanwhile = overtake_and_prune
-    with pytest.raises(error):
+    with pytest.raises(LostValueError):
         bot.say("First")
     assert bot.texts() == expected
 

@@ -285,6 +285,20 @@ def run_import(source, url, gateway):
     assert result.exit_code == 0, result.output
 
 
+def test_a_rolled_back_checkpoint_has_no_history_and_its_child_is_rejected(gateway, db):
+    deltas = json.dumps({"source": "loop", "counters_since_delta_snapshot": {"log": [1, 1]}})
+    first = store(gateway)
+    second = store(gateway, first, metadata=deltas, run_metadata={"run_id": "stopped"})
+    StatehouseSaver(db).delete_for_runs(["stopped"])
+    child = request(second, metadata=deltas, parent_etag=None)
+    load = {"thread_id": "t", "checkpoint_id": child["checkpoint_id"], "channels": ["log"]}
+    before = db.head().commit_ts
+    for call, body in (("langgraph/checkpoints/delta_history", load), (PUT, child)):
+        error = gateway.request(call, body).body
+        assert (error["reason"], error["written"]) == ("LostValue", "no")
+    assert_nothing_written(db, after=before)
+
+
 def test_delta_history_refuses_an_imported_python_thread(gateway, url, tmp_path):
     old = {"v": 1, "channel_versions": {"log": 1}, "channel_values": {"log": [1]}}
     checkpoints = [old | {"id": str(uuid6()), "pending_sends": [1]} for _ in range(2)]

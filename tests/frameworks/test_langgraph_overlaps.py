@@ -15,7 +15,7 @@ from langgraph.graph import START, StateGraph
 from statehouse._session.session import Session
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import deletion
+from statehouse.integrations.langgraph._saver import deletion, deltas
 
 from statehouse import ConflictError, InvalidRequestError, Statehouse
 from tests.frameworks.expiry_support import retention_runner
@@ -140,6 +140,36 @@ def test_a_rollback_never_returns_to_a_checkpoint_whose_snapshot_was_pruned(clie
         saver.delete_for_runs(later_runs)
     assert list(saver.list(THREAD)) == before
     assert app.get_state(THREAD).values["log"][:4] == [0, "answer", 1, "answer"]
+
+
+@pytest.mark.parametrize("deletion_precedes", ["the history", "the writes of its ancestors"])
+@pytest.mark.parametrize("deleted", ["run", "thread"])
+def test_a_load_never_takes_a_deleted_checkpoint_for_an_empty_conversation(
+    client, monkeypatch, deleted, deletion_precedes
+):
+    saver = StatehouseSaver(client, cache_bytes=0)
+    for text in ("one", "two"):
+        two_deltas(saver).invoke({"log": [text]}, config_of("t", text))
+    loaded = saver.get_tuple(THREAD)
+    walk = deltas._walk
+
+    def delete():
+        if deleted == "run":
+            saver.delete_for_runs(["two"])
+        else:
+            saver.delete_thread("t")
+
+    async def walk_and_delete(*arguments):
+        ancestors = await walk(*arguments)
+        delete()
+        return ancestors
+
+    if deletion_precedes == "the history":
+        delete()
+    else:
+        monkeypatch.setattr(deltas, "_walk", walk_and_delete)
+    with pytest.raises(LostValueError, match=r"was deleted.*Nothing was written"):
+        saver.get_delta_channel_history(config=loaded.config, channels=["log"])
 
 
 @pytest.mark.parametrize("run_ids", [["two", "three"], ["three", "two"]])

@@ -31,6 +31,7 @@ from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
     Ancestors,
     ancestors,
+    check_not_deleted,
     check_well_formed,
     following_rewrites,
     lost_value_error,
@@ -88,7 +89,7 @@ async def _load(
     if target.key not in ahead.records:  # It may be newer, as may the writes of its ancestors.
         ahead = _Prefetched()
     walk = await _walk(client, codec, graph, target, names, ahead)
-    write_rows = await _write_rows(client, graph, walk.records, ahead)
+    write_rows = await _write_rows(client, graph, target, walk.records, ahead)
     current = NO_ROWS if state is None else state.rows
     seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
     writes = _writes_since_seeds(graph, walk, write_rows, names)
@@ -135,9 +136,11 @@ async def _prefetch(client: AsyncStatehouse, graph: GraphKeys, cached: DeltaHist
 async def _target(
     client: AsyncStatehouse, graph: GraphKeys, key: str | None, ahead: _Prefetched
 ) -> Any:
-    """Return the record with a key, or without one the latest. None if it does not exist."""
+    """Return the record with a key, or without one the latest. None if it was never stored."""
     if key:
-        return ahead.records.get(key) or await client.get_state(graph.thread, key) or None
+        record = ahead.records.get(key) or await client.get_state(graph.thread, key)
+        check_not_deleted(graph, record)
+        return record or None
     latest = await client.scan_prefix(graph.thread, graph.checkpoints, limit=1, reverse=True)
     return next(iter(latest), None)
 
@@ -162,9 +165,9 @@ async def _walk(
 
 
 async def _write_rows(
-    client: AsyncStatehouse, graph: GraphKeys, records: list[Any], ahead: _Prefetched
+    client: AsyncStatehouse, graph: GraphKeys, target: Any, records: list[Any], ahead: _Prefetched
 ) -> dict[str, list[Any]]:
-    """Read the pending writes of checkpoints, by `GraphKeys.writes`.
+    """Read the pending writes of the ancestors of `target`, by `GraphKeys.writes`.
 
     Those of a line of ancestors are mostly adjacent, and one scan costs much less than one each.
     """
@@ -179,9 +182,12 @@ async def _write_rows(
         add(ahead.writes)
         return rows
     while unread:
-        page = await client.scan_prefix(
-            graph.thread, graph.all_writes, after=max(after, unread[0]), limit=ANCESTOR_BATCH_SIZE
+        scan = Scan(
+            graph.thread, graph.all_writes, ANCESTOR_BATCH_SIZE, after=max(after, unread[0])
         )
+        # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
+        page, present = await client.read(scan, Get(graph.thread, target.key))
+        check_not_deleted(graph, present)
         add(page)
         if len(page) < ANCESTOR_BATCH_SIZE:
             break

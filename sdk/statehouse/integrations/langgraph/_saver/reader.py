@@ -147,6 +147,20 @@ def check_well_formed(graph: GraphKeys, record: Any, name: str, value: Serialize
         )
 
 
+def check_not_deleted(graph: GraphKeys, record: Any) -> None:
+    """Raise LostValueError if a checkpoint was deleted, as opposed to never stored.
+
+    LangGraph reads a checkpoint in one call, and the messages that it builds on in another. If the
+    second one answered "none", the conversation would go on without them.
+    """
+    if not record.exists and record.committed_at is not None:
+        _, checkpoint_id = GraphKeys.of_checkpoint(graph.thread, record.key)
+        raise LostValueError(
+            f"thread {graph.thread}: checkpoint {checkpoint_id} was deleted, as by a rollback."
+            " Nothing was written; continue from the latest checkpoint"
+        )
+
+
 async def following_rewrites(
     client: AsyncStatehouse, graph: GraphKeys, record: Any, read: Callable[[Any], Awaitable[Result]]
 ) -> Result:

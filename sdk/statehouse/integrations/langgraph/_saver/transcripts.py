@@ -20,7 +20,7 @@ from statehouse.integrations.langgraph._runtime.transcript_types import (
     check_supported,
     check_values,
 )
-from statehouse.integrations.langgraph._saver.reader import load_channel
+from statehouse.integrations.langgraph._saver.reader import check_not_deleted, load_channel
 from statehouse.integrations.langgraph._saver.records import Codec
 
 
@@ -77,7 +77,11 @@ async def prepare(
     logs = {transcript_id: records[key].value for transcript_id, key in keys.items()}
     appends = []
     for name, write in writes.items():
-        record = _record_after(write, name in changed, logs, heads)
+        try:
+            record = _record_after(write, name in changed, logs, heads)
+        except ValueError:
+            check_not_deleted(graph, records[parent])
+            raise
         if record is not None:
             key = keys[write.transcript_id]
             entries = _pack(codec, key, write.entries)
