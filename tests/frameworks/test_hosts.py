@@ -303,8 +303,10 @@ def test_the_fastapi_guide_serves_one_thread_from_three_workers(client, tmp_path
         eventually(lambda: is_listening(f"127.0.0.1:{port}"), timeout_s=120)
         answers = threads.map(lambda n: post("messages", text=str(n)).json(), range(6))
         assert list(answers) == [{"answer": f"You said: {n}"} for n in range(6)]
-        assert post("messages", text="refund").json() == {"waiting": {"approve": "refund"}}
-        decisions = threads.map(lambda _: post("decision", is_approved=True).status_code, range(3))
+        asked = post("messages", text="refund").json()
+        assert asked["waiting"] == {"approve": "refund"}
+        approval = {"id": asked["id"], "is_approved": True}
+        decisions = threads.map(lambda _: post("decision", **approval).status_code, range(3))
         assert sorted(decisions) == [200, 409, 409]
 
         client.put("no-thread", "secret", 1)
@@ -315,7 +317,7 @@ def test_the_fastapi_guide_serves_one_thread_from_three_workers(client, tmp_path
             assert [thread["id"] for thread in users.get("bob/threads").json()] == ["t2"]
             page = users.get("bob/threads/t2/messages").json()
             assert [message["text"] for message in page["messages"]] == ["hi", "You said: hi"]
-            body = {"text": "hi", "is_approved": True}
+            body = {"text": "hi", **approval}
             for route in ("messages", "stream", "decision"):
                 assert users.post(f"bob/threads/t1/{route}", json=body).status_code == 404
             for thread in ("t1", "no-thread", "no-user", "missing"):

@@ -60,8 +60,10 @@ async def streamed(browser, text):
 async def test_the_stream_has_the_answer_or_the_pending_decision(guide):
     async with browser_of(guide["app"]) as browser:
         assert await streamed(browser, "hi") == [{"text": "You said: hi"}]
-        assert await streamed(browser, "refund") == [{"waiting": {"approve": "refund"}}]
-        decision = await browser.post(f"{THREAD}/decision", json={"is_approved": True})
+        (asked,) = await streamed(browser, "refund")
+        assert asked["waiting"] == {"approve": "refund"}
+        approval = {"id": asked["id"], "is_approved": True}
+        decision = await browser.post(f"{THREAD}/decision", json=approval)
         assert decision.json() == {"answer": "Refunded."}
 
 

@@ -21,6 +21,7 @@ from functools import partial, wraps
 from os import PathLike
 from random import Random
 from typing import Any, Final, Self, TypeVar, cast
+from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -110,8 +111,10 @@ from statehouse.integrations.langgraph._saver.tagging import (
     no_tag,
     uuid_users_in,
 )
+from statehouse.integrations.langgraph._saver.thread_owner import OwnerCheck
 from statehouse.integrations.langgraph._saver.versions import next_version
 from statehouse.integrations.langgraph._saver.writer import GraphState
+from statehouse.models.diff import ABSENT, Absent
 
 Config = RunnableConfig
 
@@ -221,7 +224,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     # -- Claims ---------------------------------------------------------------------------------
 
     @contextmanager
-    def claim(self, thread_id: str, **options: Any) -> Iterator[Self]:
+    def claim(
+        self, thread_id: str, *, user_id: str | int | UUID | Absent = ABSENT, **options: Any
+    ) -> Iterator[Self]:
         """Become the thread's only writer for the duration of a `with` block.
 
         `forget` and `expire --erase` override the claim. The saver's writes then raise
@@ -229,12 +234,27 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Args:
             thread_id: The thread.
+            user_id: The logged-in user. Pass it whenever the thread's id comes from a request. The
+                id must then be unused, or its thread this user's alone. The claim does not store
+                the user, so pass the same `user_id` in the run's config.
             **options: `ttl`, `timeout` and `holder`; see `Statehouse.claim`.
 
         Yields:
             A saver that may write the thread. Other writers get `StaleOwnerError`.
+
+        Raises:
+            ThreadNotOwnedError: With `user_id`, the id names another user's thread, even a deleted
+                one, a thread without a user, or an agent that is not a LangGraph thread.
+            ThreadDeletedError: With `user_id`, the thread was deleted or erased while this call
+                waited for another claim.
+            LeaseHeldError: Another claim outlasted `timeout`.
+            InvalidRequestError: `user_id` is None or empty, or has another type.
         """
-        with self._clients.blocking.claim(thread_agent(thread_id), **options) as lease:
+        agent_id = thread_agent(thread_id)
+        owner_check = OwnerCheck(agent_id, user_id)
+        self._clients.run(owner_check.before_lease)
+        with self._clients.blocking.claim(agent_id, **options) as lease:
+            self._clients.run(owner_check.under_lease)
             claim = ThreadClaim(lease)
             yield self._with_claim(claim)
             try:
@@ -244,17 +264,24 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                     raise
 
     @asynccontextmanager
-    async def aclaim(self, thread_id: str, **options: Any) -> AsyncIterator[Self]:
+    async def aclaim(
+        self, thread_id: str, *, user_id: str | int | UUID | Absent = ABSENT, **options: Any
+    ) -> AsyncIterator[Self]:
         """The asyncio version of `claim`.
 
         Args:
             thread_id: The thread.
+            user_id: The logged-in user; see `claim`, also for the errors.
             **options: `ttl`, `timeout` and `holder`; see `AsyncStatehouse.claim`.
 
         Yields:
             A saver that may write the thread.
         """
-        async with self._client.claim(thread_agent(thread_id), **options) as lease:
+        agent_id = thread_agent(thread_id)
+        owner_check = OwnerCheck(agent_id, user_id)
+        await owner_check.before_lease(self._client)
+        async with self._client.claim(agent_id, **options) as lease:
+            await owner_check.under_lease(self._client)
             claim = ThreadClaim(lease)
             yield self._with_claim(claim)
             try:
