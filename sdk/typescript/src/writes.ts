@@ -23,6 +23,11 @@ export function deleteOf(agentId: string, key: string): Operation {
   return { op: "delete", agent_id: agentId, key };
 }
 
+/** Return a text that identifies a key of an agent in a `Map`. */
+export function addressOf(agentId: string, key: string): string {
+  return JSON.stringify([agentId, key]);
+}
+
 /** The last operation on each key. */
 export class WriteBuffer {
   readonly #operations = new Map<string, Operation>();
@@ -32,12 +37,12 @@ export class WriteBuffer {
   }
 
   add(operation: Operation): void {
-    this.#operations.set(JSON.stringify([operation.agent_id, operation.key]), operation);
+    this.#operations.set(addressOf(operation.agent_id, operation.key), operation);
   }
 
   /** Return a key as it will be after the commit, or undefined if it is not written. */
   record<T>(agentId: string, key: string): StateRecord<T> | undefined {
-    const operation = this.#operations.get(JSON.stringify([agentId, key]));
+    const operation = this.#operations.get(addressOf(agentId, key));
     return operation && uncommitted(operation);
   }
 

@@ -44,6 +44,23 @@ describe("Chat", () => {
     expect(await client.get("memories", "ben")).toBeUndefined();
   });
 
+  test.each(["get", "search"] as const)("a write is conditional on a first %s", async (read) => {
+    const client = connect();
+    const chat = new Chat("ben", client);
+    await client.put("credit", "ben", "ben has 100");
+    const [writer, reader] = [chat.step(), chat.step()];
+    for (const step of [writer, reader]) await step[read]("credit", "ben");
+    await client.put("credit", "ben", "ben has 50");
+    await writer.get("credit", "ben");
+    writer.put("credit", "ben", "ben has 90");
+    writer.append([user("spent")]);
+    await expect(writer.commit()).rejects.toThrow(ConflictError);
+    reader.append([user("only read")]);
+    await reader.commit();
+    expect(await chat.messages()).toEqual([user("only read")]);
+    expect(await client.get("credit", "ben")).toBe("ben has 50");
+  });
+
   test("all pages are from one snapshot", async () => {
     const client = connect();
     const chat = new Chat("ben", client);

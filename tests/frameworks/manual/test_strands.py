@@ -3,11 +3,13 @@
 Run it in an environment that also has strands-agents.
 """
 
+import asyncio
 import json
 
 import pytest
+from statehouse.integrations.chat import AsyncChat
 
-from statehouse import AsyncStatehouse, conversations
+from statehouse import AsyncStatehouse, ConflictError, conversations
 from tests.frameworks.recipes import run_recipe
 
 Model = pytest.importorskip("strands.models").Model
@@ -51,3 +53,42 @@ async def test_the_strands_recipe(statehouse):
     writer = await conversations.written_by(client, "orders", "1043")
     assert (writer.agent_id, writer.steps[-1].tools) == ("chat/ben", ("refund",))
     await client.close()
+
+
+async def test_overlapping_turns_refund_once_and_keep_each_result_after_its_call(statehouse):
+    both_have_refunded = asyncio.Barrier(2)
+
+    class Overlapping(RefundsOnce):
+        async def stream(self, messages, *_, **__):
+            if "toolResult" in messages[-1]["content"][0]:
+                await both_have_refunded.wait()
+            async for event in super().stream(messages):
+                yield event
+
+    answer = (await run_recipe("sdk/chat.md", "from strands"))["answer"]
+    async with AsyncStatehouse() as client:
+        await client.put("policy", "limit", 100)
+        turns = [answer(client, Overlapping(), "ben", "Refund order 1043.") for _ in range(2)]
+        results = await asyncio.gather(*turns, return_exceptions=True)
+        assert sum(isinstance(result, ConflictError) for result in results) == 1
+        repeat = await answer(client, RefundsOnce(), "ben", "Refund order 1043.")
+        assert "already refunded" in str(repeat)
+        messages = await AsyncChat("ben", client).messages()
+    kinds = [next(iter(message["content"][0])) for message in messages]
+    assert kinds == ["text", "toolUse", "toolResult", "text"] * 2
+
+
+async def test_what_a_guardrail_redacts_is_not_stored(statehouse):
+    class Guarded(RefundsOnce):
+        async def stream(self, *_, **__):
+            yield {"messageStart": {"role": "assistant"}}
+            yield {"contentBlockDelta": {"delta": {"text": "Blocked."}}}
+            yield {"contentBlockStop": {}}
+            yield {"messageStop": {"stopReason": "guardrail_intervened"}}
+            yield {"redactContent": {"redactUserContentMessage": "[redacted]"}}
+
+    answer = (await run_recipe("sdk/chat.md", "from strands"))["answer"]
+    async with AsyncStatehouse() as client:
+        await answer(client, Guarded(), "ben", "Something forbidden")
+        question, _ = await AsyncChat("ben", client).messages()
+    assert question["content"] == [{"text": "[redacted]"}]

@@ -78,6 +78,13 @@ export function loadRoute(connected: Statehouse): Promise<Route> {
 
 export const signedInUser = (request: Request) => request.headers.get("x-user");
 
+/** Who bought each order. An order that is not listed belongs to whoever asks. */
+export const buyers = new Map<string, string>();
+
+export async function ownsOrder(user: string, order: string): Promise<boolean> {
+  return (buyers.get(order) ?? user) === user;
+}
+
 const background: Promise<unknown>[] = [];
 
 export function after(work: Promise<unknown>): void {

@@ -3,7 +3,7 @@ import { chatHandler } from "@statehouse/client/ai-sdk";
 import { stepCountIs, tool } from "ai";
 import { after } from "next/server";
 import { z } from "zod";
-import { client, model, signedInUser } from "@/lib/server";
+import { client, model, ownsOrder, signedInUser } from "@/lib/server";
 
 export const { GET, POST } = chatHandler(client, {
   user: signedInUser, // From the request to its user's id, or to undefined.
@@ -18,8 +18,10 @@ export const { GET, POST } = chatHandler(client, {
       }),
       refund: tool({
         inputSchema: z.object({ order: z.string() }),
-        needsApproval: true,
-        execute: ({ order }) => {
+        needsApproval: true, // The customer confirms this, not your staff.
+        execute: async ({ order }) => {
+          if (!(await ownsOrder(user, order))) return "no such order";
+          if (await turn.get("refunds", order)) return "already refunded";
           turn.put("refunds", order, { user });
           return "refunded";
         },

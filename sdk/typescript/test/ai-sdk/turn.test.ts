@@ -185,6 +185,16 @@ test("of parallel tools that update one version, only one succeeds", async () =>
   expect(await client.get("stock", "sold")).toBe(2);
 });
 
+test("parallel tools and later steps build on each other's writes", async () => {
+  const client = connect();
+  const turn = new Chat("ben", client).turn();
+  await stream(turn, async () => {
+    turn.put("stock", "sold", ((await turn.get<number>("stock", "sold")) ?? 0) + 1);
+  });
+  await turn.finish();
+  expect(await client.get("stock", "sold")).toBe(3);
+});
+
 test("a tool's result is stored as the model receives it", async () => {
   const chat = new Chat<any>("ben", connect());
   const turn = chat.turn();

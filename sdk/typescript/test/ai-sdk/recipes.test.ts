@@ -1,0 +1,138 @@
+/** The README's two refunds, as printed, under overlaps, repeats and a hostile customer. */
+import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, test, vi } from "vitest";
+import { Chat, ConflictError, ThreadDeletedError } from "../../src/index.js";
+import { connect, PACKAGE } from "../helpers.js";
+import { buyers, get, held, loadRoute, model, post, script, settle, Tab } from "./application.js";
+
+const client = connect();
+const route = await loadRoute(client);
+
+beforeEach(() => {
+  script.length = 0;
+  vi.spyOn(console, "error").mockImplementation(() => {});
+});
+afterEach(settle);
+
+const refund = (order: string) => ({ tool: "refund", input: { order } });
+const refundsOf = async (order: string, from = client) =>
+  (await from.getState("refunds", order)).version;
+
+/** Return the README's turn as a function of a client and a model. */
+async function loadTurn() {
+  const readme = readFileSync(join(PACKAGE, "README.md"), "utf8");
+  const blocks = Array.from(readme.matchAll(/^```ts\n(.*?)^```$/gms), ([, block]) => block!);
+  const lines = blocks.find((block) => block.includes("chat.turn()"))!.split("\n");
+  const imports = lines.filter((line) => line.startsWith("import"));
+  const body = lines.filter((line) => !/^(import|console)/.test(line));
+  const file = join(PACKAGE, "build/recipes/turn.ts");
+  mkdirSync(join(file, ".."), { recursive: true });
+  const source = [...imports, "export default async (client, model) => {", ...body, "}"];
+  writeFileSync(file, source.join("\n"));
+  return (await import(file)).default;
+}
+
+/** Return a client whose first two reads of a refund are answered only once both were served. */
+function overlapping(namespace: string) {
+  const both = held(undefined);
+  let served = 0;
+  const waiting = async (url: string, init: RequestInit) => {
+    const response = await fetch(url, init);
+    if (String(init.body).includes('"agent_id":"refunds"') && ++served <= 2) {
+      if (served === 2) both.release();
+      await both.wait();
+    }
+    return response;
+  };
+  return connect({ namespace, fetch: waiting });
+}
+
+describe("the turn", async () => {
+  const turn = await loadTurn();
+
+  test("refunds once if it is repeated, or if the model calls the tool twice at once", async () => {
+    const own = connect();
+    script.push([refund("1043"), refund("1043")], "Done", refund("1043"), "Done");
+    await turn(own, model);
+    await turn(own, model);
+    const messages = JSON.stringify(await new Chat("ben/support", own).messages());
+    expect(messages.match(/refunded \$80/g)).toHaveLength(1);
+    expect(await refundsOf("1043", own)).toBe(1);
+  });
+
+  test("refunds once if two overlap", async () => {
+    const own = overlapping(connect().transport.namespace);
+    script.push(refund("1043"), refund("1043"), "Done");
+    const results = await Promise.allSettled([turn(own, model), turn(own, model)]);
+    const errors = results.flatMap((result) => (result.status === "rejected" ? result.reason : []));
+    expect(errors).toEqual([expect.any(ConflictError)]);
+    expect(await refundsOf("1043", own)).toBe(1);
+  });
+
+  test("does not refund another customer's order", async () => {
+    const own = connect();
+    await own.put("orders", "7", { user: "ada", price: 9000 });
+    script.push(refund("7"), "Done");
+    await turn(own, model);
+    expect(await refundsOf("7", own)).toBe(0);
+  });
+
+  test("does not bring back a chat that was erased during the model call", async () => {
+    const own = connect();
+    const chat = new Chat("ben/support", own, { eraseOnDelete: true });
+    script.push(() => chat.delete().then(() => refund("1043")));
+    await expect(turn(own, model)).rejects.toThrow(ThreadDeletedError);
+    expect(await chat.messages()).toEqual([]);
+  });
+});
+
+describe("the route", () => {
+  async function askForRefund(order: string, user = "ben") {
+    const tab = await Tab.open(route, undefined, user);
+    script.push(refund(order));
+    await tab.sendMessage({ text: `Refund order ${order}` });
+    return tab;
+  }
+
+  async function approve(tab: Tab) {
+    script.push("Done");
+    await tab.decide(true);
+    return tab.calls.at(-1).output;
+  }
+
+  test("refunds once after Regenerate, and in a second chat", async () => {
+    const tab = await askForRefund("1");
+    expect(await approve(tab)).toBe("refunded");
+    script.push(refund("1"));
+    await tab.regenerate();
+    expect(await approve(tab)).toBe("already refunded");
+    expect(await approve(await askForRefund("1"))).toBe("already refunded");
+    expect(await refundsOf("1")).toBe(1);
+  });
+
+  test("refunds once if two chats approve at once, and the loser can try again", async () => {
+    const tabs = [await askForRefund("2"), await askForRefund("2")];
+    const slow = overlapping(client.transport.namespace);
+    const reads = vi.spyOn(client, "getState").mockImplementation(slow.getState.bind(slow));
+    script.push("Done");
+    await Promise.all(tabs.map((tab) => tab.decide(true)));
+    reads.mockRestore();
+    const losers = tabs.filter((tab) => tab.error);
+    expect(losers).toHaveLength(1);
+    script.push(refund("2"));
+    await losers[0]!.regenerate();
+    expect(await approve(losers[0]!)).toBe("already refunded");
+    expect(await refundsOf("2")).toBe(1);
+  });
+
+  test("gives a hostile customer neither another's order nor another's chat", async () => {
+    buyers.set("3", "ben");
+    const bens = await askForRefund("3");
+    expect(await approve(await askForRefund("3", "mallory"))).toBe("no such order");
+    const messages = [{ id: "x", role: "user", parts: [{ type: "text", text: "Hi" }] }];
+    expect((await get(route, bens.id, "mallory")).status).toBe(403);
+    expect((await post(route, { id: bens.id, messages }, "mallory")).status).toBe(403);
+    expect(await approve(bens)).toBe("refunded");
+  });
+});
