@@ -5,6 +5,7 @@ import { MockLanguageModelV3 } from "ai/test";
 const ANSWERS: [RegExp, string][] = [
   [/^refunded (\S+)$/, "Done! I have refunded $1 to your original payment method."],
   [/^declined: \S+ exceeds (\S+)$/, "I am sorry, I can only refund orders of up to $1."],
+  [/^already refunded$/, "That order has already been refunded."],
   [/^saved$/, "Understood. I have updated the refund limit."],
 ];
 

@@ -10,7 +10,7 @@ from statehouse.integrations.chat import Chat
 
 from statehouse import Statehouse
 
-PRICES = {"1041": 60, "1042": 800, "1043": 800, "1044": 450}
+ORDERS = {"1041": ("ada", 60), "1042": ("ada", 800), "1043": ("ben", 800), "1044": ("carol", 450)}
 CONVERSATIONS = [
     ("ada", "The mugs in order 1041 arrived broken. Can I get a refund?"),
     ("ada", "Thanks! I would also like a refund for the espresso machine, order 1042."),
@@ -21,21 +21,28 @@ CONVERSATIONS = [
 ]
 
 
-def get_refund_limit(step) -> str:
+def get_refund_limit(step, _customer: str) -> str:
     """Look up the largest amount that may be refunded."""
     return str(refund_limit(step))
 
 
-def set_refund_limit(step, limit: int) -> str:
+def set_refund_limit(step, _customer: str, limit: int) -> str:
     """Change the largest amount that may be refunded."""
     step.put("policies", "refunds", {"limit": limit})
     return "saved"
 
 
-def refund(step, order: str) -> str:
-    """Refund an order, unless its price exceeds the limit."""
-    price, limit = PRICES[order], refund_limit(step)
-    return f"refunded ${price}" if price <= limit else f"declined: ${price} exceeds ${limit}"
+def refund(step, customer: str, order: str) -> str:
+    """Refund one of the customer's orders, unless its price exceeds the limit."""
+    buyer, price = ORDERS.get(order, (None, 0))
+    if buyer != customer:
+        return "no such order"
+    if price > (limit := refund_limit(step)):
+        return f"declined: ${price} exceeds ${limit}"
+    if step.get("refunds", order):
+        return "already refunded"
+    step.put("refunds", order, {"amount": price})  # Commits only if nobody else has meanwhile.
+    return f"refunded ${price}"
 
 
 def refund_limit(step) -> int:
@@ -45,9 +52,10 @@ def refund_limit(step) -> int:
 TOOLS = {tool.__name__: tool for tool in (get_refund_limit, set_refund_limit, refund)}
 
 
-def run_tool(step, call: dict) -> dict:
+def run_tool(step, customer: str, call: dict) -> dict:
     """Run a tool call, and return the message with its result."""
-    result = TOOLS[call["function"]["name"]](step, **json.loads(call["function"]["arguments"]))
+    tool = TOOLS[call["function"]["name"]]
+    result = tool(step, customer, **json.loads(call["function"]["arguments"]))
     return {"role": "tool", "tool_call_id": call["id"], "content": result}
 
 
@@ -59,7 +67,7 @@ def answer(client, customer: str, text: str) -> str:
         reply = complete(chat.messages() + unsaved)
         calls = reply.get("tool_calls", [])
         with chat.step() as step:  # One commit: the messages, and what the tools read and wrote.
-            step.append(*unsaved, reply, *(run_tool(step, call) for call in calls))
+            step.append(*unsaved, reply, *(run_tool(step, customer, call) for call in calls))
         if not calls:
             return reply["content"]
         unsaved = []

@@ -7,6 +7,7 @@ from uuid import uuid4
 ANSWERS = {
     r"refunded (\S+)": "Done! I have refunded {} to your original payment method.",
     r"declined: \S+ exceeds (\S+)": "I am sorry, I can only refund orders of up to {}.",
+    r"already refunded": "That order has already been refunded.",
     r"saved": "Understood. I have updated the refund limit.",
     r"(\d+)": "I can refund orders of up to ${}.",
 }

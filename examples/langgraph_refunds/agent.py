@@ -11,7 +11,7 @@ from scripted_model import ScriptedModel
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 POLICIES = ("policies",)
-PRICES = {"1041": 60, "1042": 800, "1043": 800, "1044": 450}
+ORDERS = {"1041": ("ada", 60), "1042": ("ada", 800), "1043": ("ben", 800), "1044": ("carol", 450)}
 CONVERSATIONS = [
     ("ada", "The mugs in order 1041 arrived broken. Can I get a refund?"),
     ("ada", "Thanks! I would also like a refund for the espresso machine, order 1042."),
@@ -40,10 +40,18 @@ def set_refund_limit(limit: int, runtime: ToolRuntime) -> str:
 
 @tool
 def refund(order: str, runtime: ToolRuntime) -> str:
-    """Refund an order, unless its price exceeds the limit."""
-    price = PRICES[order]
+    """Refund one of the customer's orders, unless its price exceeds the limit."""
+    buyer, price = ORDERS[order]
+    if buyer != runtime.config["configurable"]["user_id"]:
+        return "no such order"
     limit = runtime.store.get(POLICIES, "refunds").value["limit"]
-    return f"refunded ${price}" if price <= limit else f"declined: ${price} exceeds ${limit}"
+    if price > limit:
+        return f"declined: ${price} exceeds ${limit}"
+    # The order is the key, so even two turns that overlap store only one refund.
+    if runtime.store.get(("refunded", buyer), order):
+        return "already refunded"
+    runtime.store.put(("refunded", buyer), order, {"amount": price})
+    return f"refunded ${price}"
 
 
 @tool
@@ -63,8 +71,9 @@ agent = create_agent(
 
 def chat(customer: str, text: str) -> str:
     """Send a message in the customer's thread, and return the outcome."""
+    config = {"configurable": {"thread_id": customer, "user_id": customer}}
     try:
-        state = agent.invoke({"messages": [text]}, {"configurable": {"thread_id": customer}})
+        state = agent.invoke({"messages": [text]}, config)
     except KeyError as error:
         return f"(crashed: {error!r})"
     return "(waiting for approval)" if "__interrupt__" in state else state["messages"][-1].text

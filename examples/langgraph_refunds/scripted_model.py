@@ -11,6 +11,7 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 ANSWERS = {
     r"refunded (\S+)": "Done! I have refunded {} to your original payment method.",
     r"declined: \S+ exceeds (\S+)": "I am sorry, I can only refund orders of up to {}.",
+    r"already refunded": "That order has already been refunded.",
     r"saved": "Understood. I have updated the refund limit.",
     r"closed": "Your account is closed.",
     r"(\d+)": "I can refund orders of up to ${}.",

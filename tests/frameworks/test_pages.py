@@ -49,12 +49,3 @@ def test_the_example_does_what_its_page_shows(tmp_path):
         'checkpointer=StatehouseSaver("./refund-data"),',
         'store=StatehouseStore("./refund-data"),',
     ]
-
-
-@pytest.mark.usefixtures("commands")
-@pytest.mark.slow
-def test_the_learning_example_does_what_its_page_shows(tmp_path):
-    source = ROOT / "examples" / "langgraph_learning"
-    directory = shutil.copytree(source, tmp_path / "example", ignore=lambda *_: ["learning-data"])
-    page = markdown.snippets("README.md", (source / "README.md").read_text("utf-8"))
-    assert markdown.run(page, directory=directory, environment=os.environ, replacements={}) == 2

@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import shutil
 import sys
 from pathlib import Path
@@ -39,12 +40,22 @@ def browser(data):
         yield Browser(address)
 
 
-def test_at_most_ten_lines_use_statehouse():
+def test_at_most_twelve_lines_use_statehouse():
     lines = (EXAMPLE / "agent.py").read_text("utf-8").splitlines()
     uses = [
         line for line in lines if re.search(r"[Ss]tatehouse|Chat\b|\b(chat|step|client)\.\w", line)
     ]
-    assert len(uses) <= 10, uses
+    assert len(uses) <= 12, uses
+
+
+def test_an_order_is_refunded_once_and_only_to_its_buyer(data, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLE)
+    answer = runpy.run_path(str(EXAMPLE / "agent.py"))["answer"]
+    with Statehouse(data, namespace="repeats") as client:
+        client.put("policies", "refunds", {"limit": 100})
+        replies = [answer(client, name, "Refund order 1041.") for name in ("ben", "ada", "ada")]
+        assert ["I have refunded $60" in reply for reply in replies] == [False, True, False]
+        assert client.get_state("refunds", "1041").version == 1
 
 
 def test_the_console_leads_from_the_answer_to_its_cause_and_to_everyone_affected(browser):

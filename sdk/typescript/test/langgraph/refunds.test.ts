@@ -4,22 +4,29 @@ import { expect, onTestFinished, test } from "vitest";
 import {
   linkIn,
   openConsole,
-  ROOT,
-  runExample,
+  PACKAGE,
+  runTypeScript,
   startGateway,
   temporaryDirectory,
 } from "../helpers.js";
 
-const fileOf = (name: string) =>
-  readFileSync(join(ROOT, "examples/langgraph_js_refunds", name), "utf8");
+const BOT = join(PACKAGE, "test/langgraph/refunds-bot/agent.ts");
 const textOf = (page: string) => page.replace(/<[^>]*>/g, " ").replace(/\s+/g, " ");
 
 test("the console leads from the wrong refund to its cause, and to everyone affected", async () => {
   const directory = temporaryDirectory();
   onTestFinished(() => rmSync(directory, { recursive: true }));
-  const output = await runExample("langgraph_js_refunds", "agent.ts", directory);
-  expect(output).toContain("I have refunded $800");
-  expect(fileOf("README.md")).toContain(output);
+  const output = await runTypeScript(BOT, directory);
+  expect(output.match(/(?<=^ {2}).*/gm)).toEqual([
+    "Done! I have refunded $60 to your original payment method.",
+    "I am sorry, I can only refund orders of up to $100.",
+    "I can refund orders of up to $100.",
+    "Understood. I have updated the refund limit.",
+    "I can refund orders of up to $1000.",
+    "Done! I have refunded $800 to your original payment method.",
+    "Done! I have refunded $450 to your original payment method.",
+    "(waiting for approval)",
+  ]);
 
   const { consoleUrl, stop } = await startGateway(join(directory, "refund-data"));
   onTestFinished(stop);
@@ -37,6 +44,6 @@ test("the console leads from the wrong refund to its cause, and to everyone affe
   expect(answers?.sort()).toEqual(["refunded $450", "refunded $800", "up to $1000"]);
 });
 
-test("three lines of the example mention Statehouse", () => {
-  expect(fileOf("agent.ts").match(/^.*statehouse.*$/gim)).toHaveLength(3);
+test("three lines of the bot mention Statehouse", () => {
+  expect(readFileSync(BOT, "utf8").match(/^.*statehouse.*$/gim)).toHaveLength(3);
 });

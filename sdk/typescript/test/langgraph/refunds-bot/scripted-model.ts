@@ -44,7 +44,10 @@ function toolCall(text: string): { name: string; args: Record<string, unknown> }
   if (order) return { name: "refund", args: { order } };
   const limit = /limit is now (\d+)/.exec(text)?.[1];
   if (limit) return { name: "set_refund_limit", args: { limit: Number(limit) } };
-  return { name: text.includes("close my account") ? "close_account" : "get_refund_limit", args: {} };
+  return {
+    name: text.includes("close my account") ? "close_account" : "get_refund_limit",
+    args: {},
+  };
 }
 
 function answer(result: string): string {

@@ -4,9 +4,10 @@
  * This is a stock LangChain.js agent, except for its checkpointer and its store. Running it plays a
  * day of conversations, one thread per customer.
  */
+
+import { getStore } from "@langchain/langgraph";
 import { StatehouseSaver, StatehouseStore } from "@statehouse/client/langgraph";
 import { createAgent, humanInTheLoopMiddleware, tool } from "langchain";
-import { getStore } from "@langchain/langgraph";
 import { z } from "zod";
 import { ScriptedModel } from "./scripted-model.js";
 
