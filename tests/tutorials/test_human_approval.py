@@ -15,6 +15,7 @@ from tests.helpers.waiting import eventually
 PAGE = Path(__file__).resolve().parents[2] / "docs/tutorials/2-human-approval.md"
 REFUNDS = 20
 AMOUNT = 7
+REFUND = {"customer": "Ada", "amount": AMOUNT}
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def _approve(client, number):
     """Approve a refund; return 1 if this was the first approval, otherwise 0."""
     try:
         with client.begin_transaction(actor="human") as tx:
-            tx.write("desk", f"approval/{number}", {}, if_absent=True)
+            tx.write("desk", f"approval/{number}", {"refund": REFUND}, if_absent=True)
     except ConflictError:
         return 0
     return 1
@@ -51,7 +52,7 @@ def test_racing_workers_pay_each_refund_once(approver, tmp_path):
     with approver.begin_transaction() as tx:
         tx.write("bank", "balance", 1000)
         for number in range(REFUNDS):
-            tx.write("desk", f"refund/{number}", {"customer": "Ada", "amount": AMOUNT})
+            tx.write("desk", f"refund/{number}", REFUND)
     workers = [_start(tmp_path, name) for name in ("anna", "ben", "carol")]
     with ThreadPoolExecutor(2) as humans:
         approved = sum(humans.map(lambda n: _approve(approver, n % REFUNDS), range(2 * REFUNDS)))

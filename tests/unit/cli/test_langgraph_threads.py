@@ -83,6 +83,32 @@ def test_the_resume_code_passes_the_user_of_the_run_with_its_type(ctl, client, u
     assert all("uuid_users" not in item.checkpoint for item in graph.checkpointer.list(CONFIG))
 
 
+def test_resume_code_that_is_run_late_or_twice_answers_no_other_request(ctl, client):
+    paid = []
+
+    def refund(state):
+        if interrupt(state["messages"][-1].text):
+            paid.append(state["messages"][-1].text)
+
+    def ask(text):
+        graph.invoke({"messages": [text]}, CONFIG)
+        return inbox_code(ctl)
+
+    def run(code):
+        exec(code, {"graph": graph, "Command": Command, "answer": True})
+
+    graph = graph_of(client, MessagesState, refund)
+    stale, current = ask("10"), ask("20")
+    run(stale)
+    assert paid == []
+    run(current)
+    run(current)
+    waiting = ask("9000")
+    run(current)
+    assert paid == ["20"]
+    assert inbox_code(ctl) == waiting
+
+
 def test_the_resume_code_does_not_guess_the_user_of_a_run_that_named_none(ctl, client):
     graph, user = graph_of(client, MessagesState, approve), str(uuid4())
     graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": "t", "user_id": user}})

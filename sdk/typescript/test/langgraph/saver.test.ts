@@ -382,7 +382,7 @@ describe("a thread", () => {
 
     const inbox = await page(`/inbox?${ns}`);
     expect(inbox).toContain("Pay 40?");
-    expect(inbox).toContain("await graph.invoke(new Command({ resume: answer }), config);");
+    expect(inbox).toMatch(/new Command\(\{ resume: \{\S+[0-9a-f]{32}\S+: answer\} \}\), config\);/);
     expect(await page(`/threads?${ns}&where=user_id=u217&tag=support`)).toContain("my kettle");
 
     await refunds(saver).invoke(new Command({ resume: "yes" }), config);

@@ -9,6 +9,7 @@ thread's attributes have ids as text, and may have those of other runs.
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
@@ -22,6 +23,8 @@ _OWN_PREFIXES: Final = ("checkpoint_", "langgraph_", "lc_", "ls_", "__")
 """With `_OWN_NAMES`, the metadata that LangGraph and LangChain set for each run."""
 _TEXT_LENGTH_MAX: Final = 2000
 _QUESTION_LENGTH_MAX: Final = 80
+_INTERRUPT_ID: Final = re.compile(r"[0-9a-f]{32}")
+"""LangGraph takes a dict with any other key for the answer itself, which might count as a yes."""
 
 
 def code_of_fork(
@@ -114,13 +117,20 @@ def _is_printable(value: Any) -> bool:
 
 
 def _answers(questions: Sequence[Interrupt], *, is_typescript: bool) -> tuple[str, list[str]]:
-    """Return the expression for `resume`, and comments that say what its variables are."""
+    """Return the expression for `resume`, and comments that say what its variables are.
+
+    Each answer names its interrupt. Otherwise, code that is run late or twice would answer whatever
+    the thread asks by then.
+    """
     declare = "const " if is_typescript else ""
-    if len(questions) == 1:
-        example = _approval_of(questions[0].value)
-        return "answer", [f"{declare}answer = {json.dumps(example)}"] if example else []
-    # With several interrupts, LangGraph requires their ids. Each may need another shape of answer.
     literal, comment = (json.dumps, "//") if is_typescript else (repr, "#")
+    if len(questions) == 1:
+        (question,) = questions
+        example = _approval_of(question.value)
+        has_id = _INTERRUPT_ID.fullmatch(question.id)
+        answer = f"{{{literal(question.id)}: answer}}" if has_id else "answer"
+        return answer, [f"{declare}answer = {json.dumps(example)}"] if example else []
+    # Each interrupt may need another shape of answer.
     entries, comments = [], []
     for number, question in enumerate(questions, 1):
         example = _approval_of(question.value)
