@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.transaction import AsyncTransaction
@@ -21,6 +21,7 @@ from statehouse._session.drivers import (
 from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
 from statehouse._transport.local.transport import LocalTransport
+from statehouse._values.cache import Cache
 from statehouse._values.codec import Encoded
 from statehouse._wire import requests
 from statehouse._wire.requests import RollbackGuard
@@ -31,6 +32,8 @@ from statehouse.models.retention import ErasureStatus
 from statehouse.models.state import Get, Scan
 
 __all__ = [
+    "ALL_VALUES",
+    "NO_VALUES",
     "Location",
     "RollbackGuard",
     "erase_examined",
@@ -45,6 +48,7 @@ __all__ = [
     "run_blocking",
     "run_in_worker",
     "run_inline",
+    "search_cache_of",
     "sleep",
     "trusted_head",
     "without_root_spans",
@@ -53,6 +57,11 @@ __all__ = [
 
 Client = TypeVar("Client", Statehouse, AsyncStatehouse)
 Result = TypeVar("Result")
+
+ALL_VALUES: Final = 0
+"""Makes a query of `read_changed` omit no value."""
+NO_VALUES: Final = 2**64 - 1
+"""Makes it omit them all."""
 
 
 class Location(NamedTuple):
@@ -85,6 +94,16 @@ async def read_changed(
     request = _scope(client).read_changed(queries)
     results: list[Any] = (await _session(client).run(reads.read_many, request))[0]
     return results
+
+
+async def search_cache_of(client: AsyncStatehouse) -> Cache:
+    """Return the memory for a client's search indexes. It is cleared when the client erases."""
+
+    async def of_session(session: Any) -> Any:
+        return session.search_cache
+
+    cache: Cache = await _session(client).run(of_session)
+    return cache
 
 
 async def erase_examined(

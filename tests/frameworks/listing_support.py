@@ -1,6 +1,7 @@
 """Helpers for the tests of the cost of listings."""
 
 from statehouse._calls import reads
+from statehouse._session.session import Session
 from statehouse._wire import decode
 
 SIZES = (35, 70)
@@ -31,3 +32,16 @@ def count_reads(monkeypatch):
     monkeypatch.setattr(decode, "result_of", counting)
     monkeypatch.setattr(reads, "items", counting_items)
     return count
+
+
+def record_reads(monkeypatch):
+    """Return a list that gets the size of each range read, with the large values that it loaded."""
+    sizes, collect = [], Session.collect
+
+    async def recording(self, request):
+        responses = await collect(self, request)
+        sizes.append(sum(response.ByteSize() for response in responses))
+        return responses
+
+    monkeypatch.setattr(Session, "collect", recording)
+    return sizes

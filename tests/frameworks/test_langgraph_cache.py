@@ -21,7 +21,6 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse._session import downloads
-from statehouse._session.session import Session
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
 from statehouse.integrations.langgraph._format.chunks import SHORT_CHUNKS_MAX
 from statehouse.integrations.langgraph._format.layout import (
@@ -44,6 +43,7 @@ from statehouse import (
     StatehouseError,
     conversations,
 )
+from tests.frameworks.listing_support import record_reads
 from tests.helpers.daemon import DAEMON
 from tests.helpers.served_node import run, serving
 
@@ -526,19 +526,6 @@ def test_the_cache_stays_within_its_size(statehouse, suffix):
             held[id(item)] = sys.getsizeof(item)
             pending += gc.get_referents(item)
     assert 0.6 * cache_bytes < sum(held.values()) < 1.1 * cache_bytes
-
-
-def record_reads(monkeypatch):
-    """Return a list that gets the size of each range read, with the large values that it loaded."""
-    sizes, collect = [], Session.collect
-
-    async def recording(self, request):
-        responses = await collect(self, request)
-        sizes.append(sum(response.ByteSize() for response in responses))
-        return responses
-
-    monkeypatch.setattr(Session, "collect", recording)
-    return sizes
 
 
 def test_a_cached_document_is_not_downloaded(statehouse, monkeypatch):

@@ -11,10 +11,11 @@ from langgraph.store.base import PutOp
 from statehouse.conversations import find_threads
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.store_layout import item_address
+from statehouse.integrations.langgraph._store import paging
 from statehouse.integrations.langgraph._store.items import stored_form
 
 from statehouse import Statehouse
-from tests.frameworks.listing_support import SIZES, assert_constant, count_reads
+from tests.frameworks.listing_support import SIZES, assert_constant, count_reads, record_reads
 
 
 @pytest.fixture
@@ -229,6 +230,59 @@ def test_first_store_page_cost_is_independent_of_item_count(url, records_read):
             assert len(store.list_namespaces(max_depth=1, limit=10)) == 10
             costs.append(records_read())
     assert_constant(costs)
+
+
+def all_pages(store, prefix, **options):
+    items = []
+    while page := store.search(prefix, limit=10, offset=len(items), **options):
+        items += page
+    return items
+
+
+@pytest.mark.parametrize("recent_keys_max", [25, 1024])
+@pytest.mark.parametrize(
+    ("filter", "is_imported", "times_max"),
+    [(None, False, 1.0), ({"is_even": True}, False, 1.2), (None, True, 2.5)],
+)
+def test_paging_downloads_each_value_about_once(
+    client, monkeypatch, recent_keys_max, filter, is_imported, times_max
+):
+    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", recent_keys_max)
+    store, count = StatehouseStore(client), 120
+    for start in range(0, count, 8):
+        with client.begin_transaction() as tx:
+            for number in range(start, start + 8):
+                name, value = (("files",), f"{number}"), {"is_even": number % 2 == 0}
+                updated_at = datetime(2020, 1, 1, tzinfo=UTC) + timedelta(days=number * 7 % 50)
+                details = {"updated_at": updated_at.isoformat()} if is_imported else {}
+                tx.put(*item_address(*name), stored_form(*name, value | {"x": "x" * 9000}, details))
+    with Statehouse(client._config.endpoints[0], client.namespace) as other:
+        expected = StatehouseStore(other).search(("files",), filter=filter, limit=count)
+    sizes = record_reads(monkeypatch)
+    items = all_pages(store, ("files",), filter=filter)
+    assert [item.dict() for item in items] == [item.dict() for item in expected]
+    assert count * 9000 < sum(sizes) < times_max * count * 10_000
+    assert len(sizes) < 5 * count / 10
+
+
+def test_a_later_page_is_current(client, monkeypatch):
+    store, other = StatehouseStore(client), StatehouseStore(client)
+    store.batch([PutOp(("files",), f"{number:02}", {"n": number % 2}) for number in range(30)])
+    assert len(all_pages(store, ("files",), filter={"n": 1})) == 15
+    assert len(all_pages(store, ("files",), filter={"n": {"$gte": 0}})) == 30
+    other.put(("files",), "01", {"n": 0})
+    other.put(("files",), "28", {"n": 1})
+    read = paging.Pager._read
+
+    def delete_first(*arguments):
+        monkeypatch.undo()
+        other.delete(("files",), "03")
+        return read(*arguments)
+
+    monkeypatch.setattr(paging.Pager, "_read", delete_first)
+    for _ in range(2):
+        page = store.search(("files",), filter={"n": 1}, offset=1, limit=2)
+        assert [item.key for item in page] == ["05", "07"]
 
 
 def test_a_search_without_a_filter_reads_only_the_items_that_it_returns(client, records_read):

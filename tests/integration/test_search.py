@@ -147,6 +147,22 @@ def test_the_cache_is_bounded(cluster, client, agent_id, builds):
     assert len(builds) == 4
 
 
+def test_only_a_search_by_words_builds_their_index(client, agent_id, builds):
+    client.put(agent_id, "pet", EMBEDDER.embed("dog"))
+    cache = client._session.search_cache
+
+    def found(query, mode):
+        return keys(client.search(agent_id, query, embedder=EMBEDDER, mode=mode))
+
+    assert found("puppy", "semantic") == ["pet"]
+    without_words = cache.size_bytes
+    assert found("peanuts", "keyword") == ["allergy"]
+    assert cache.size_bytes > without_words + 50_000
+    assert found("puppy", "semantic") == ["pet"]
+    assert set(found("puppy peanuts", "hybrid")) == {"pet", "allergy"}
+    assert len(builds) == 2
+
+
 def test_threads_share_an_index_while_they_write(client, agent_id):
     def write_and_find(number):
         client.put(agent_id, f"note/{number}", f"word{number:02}")

@@ -87,6 +87,10 @@ class Search:
             model=self.embedder.model, dims=self.embedder.dims, embed_missing=self.embed_missing
         )
 
+    @property
+    def needs_words(self) -> bool:
+        return self.mode != "semantic"
+
     def repeatable(self) -> "Search":
         """Return the same search, which embeds its query only once however often it runs."""
         return replace(self, embedder=self.embedder and self.embedder.with_query_cache())
@@ -165,6 +169,8 @@ async def _rank(
             return _top_hits(cached.index, query, vector) if is_covered else None, at
 
     cached: _CachedIndex | None = cache.get(key)
+    if cached is not None and query.needs_words and not cached.index.has_words:
+        cached = None  # The index that replaces it serves every mode.
     if cached is not None and await _catch_up(session, query, cached, head):
         await _embed_missing(session, query, cached.index, cached.lock)
         hits, commit_ts = await _compute(session, use, cached)
@@ -273,7 +279,7 @@ def _apply(cached: _CachedIndex, event: state.Event) -> None:
 
 
 async def _build(session: Session, query: Search, commit_ts: int) -> Index:
-    index, after = await _compute(session, Index, query.schema), ""
+    index, after = await _compute(session, Index, query.schema, query.needs_words), ""
     while True:
         page = requests.page(query.prefix, _PAGE_RECORDS, after, False)
         request = query.request(

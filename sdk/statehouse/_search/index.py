@@ -49,14 +49,18 @@ class _Entry(NamedTuple):
 
 
 class Index:
-    """Ranks records. The ranking depends only on the current records. Not thread-safe."""
+    """Ranks records. The ranking depends only on the current records. Not thread-safe.
 
-    def __init__(self, schema: Schema) -> None:
+    Without `has_words` it serves only semantic searches, and takes much less memory.
+    """
+
+    def __init__(self, schema: Schema, has_words: bool = True) -> None:
+        self.has_words = has_words
         self._schema = schema
         self._entries: dict[str, _Entry] = {}
         self._keys_by_identity: dict[Hashable, set[str]] = {}
         self._entry_bytes = 0
-        self._words = WordIndex()
+        self._words = WordIndex() if has_words else None
         self._skipped: dict[str, tuple[str, int] | None] = {}
         """The records that need a vector of this model, and the model and dims that they have."""
         self._unembedded: dict[str, Unembedded] = {}
@@ -73,7 +77,8 @@ class Index:
     def size_bytes(self) -> int:
         """An estimate of its memory."""
         vector_bytes = self._vectors.size_bytes if self._vectors else 0
-        return self._entry_bytes + self._words.size_bytes + vector_bytes
+        word_bytes = self._words.size_bytes if self._words else 0
+        return self._entry_bytes + word_bytes + vector_bytes
 
     def skipped_models(self) -> Counter[tuple[str, int] | None]:
         """Count the records that lack a usable vector, by their model and dims, or None."""
@@ -105,7 +110,8 @@ class Index:
             self._remove(key)
         if text is None:
             return
-        self._words.add(key, text)
+        if self._words:
+            self._words.add(key, text)
         self._entries[key] = _Entry(
             value, record.version, record.commit_ts, record.committed_at, identity
         )
@@ -128,7 +134,7 @@ class Index:
         self, query: str, vector: bytes, mode: SearchMode
     ) -> Iterator[tuple[StateResult, float]]:
         """Yield the matching records and their scores, best first. Ties are ordered by key."""
-        keyword_scores = {} if mode == "semantic" else self._words.scores(query)
+        keyword_scores = self._words.scores(query) if self._words and mode != "semantic" else {}
         cosines = self._vectors.scores(vector) if self._vectors and vector else {}
         scores = _fuse(keyword_scores, cosines) if mode == "hybrid" else keyword_scores or cosines
         heap = [(-score, key) for key, score in scores.items()]
@@ -147,7 +153,8 @@ class Index:
     def _remove(self, key: str) -> None:
         entry = self._entries.pop(key)
         self._entry_bytes -= _size_bytes(key, entry.value)
-        self._words.remove(key)
+        if self._words:
+            self._words.remove(key)
         self._skipped.pop(key, None)
         self._unembedded.pop(key, None)
         if self._vectors:

@@ -154,7 +154,7 @@ class Session:
         self._transport: ChannelPool[Any] | LocalTransport | SharedTransport = transport
         self.op_ids = OpIds()
         self.timeout_s = config.timeout_s
-        self.search_cache = Cache(config.search_cache_bytes)
+        self.search_cache = _new_search_cache(config.search_cache_bytes)
         self._endpoints = Endpoints(config.endpoints)
         self._follower_reads = config.follower_reads
         self._lock = threading.Lock()
@@ -185,7 +185,7 @@ class Session:
         self._lock = threading.Lock()
         self._limits = _new_limits()
         # Another thread may have been updating an index.
-        self.search_cache = Cache(self.search_cache.capacity_bytes)
+        self.search_cache = _new_search_cache(self.search_cache.capacity_bytes)
 
     @property
     def cluster_id(self) -> str:
@@ -976,3 +976,7 @@ def _reader_timeout_s(retry: RetryState) -> float:
 def method_of(request: Any) -> str:
     """``GetRequest`` -> ``Get``."""
     return type(request).__name__.removesuffix("Request")
+
+
+def _new_search_cache(capacity_bytes: int) -> Cache:
+    return Cache(capacity_bytes, small_share=1 / 8)

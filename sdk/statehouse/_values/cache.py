@@ -3,18 +3,31 @@
 import threading
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Any
+from typing import Any, Final
+
+SMALL_OBJECT_BYTES: Final = 1024 * 1024
+"""An object below this size is small."""
+
+_SMALL_CAPACITY_BYTES_MIN: Final = 16 * SMALL_OBJECT_BYTES
 
 
 class Cache:
-    """Holds objects up to a total size. Thread-safe."""
+    """Holds objects up to a total size. Thread-safe.
 
-    def __init__(self, capacity_bytes: int) -> None:
+    Small objects, such as one for each customer, would in time fill any capacity, although they are
+    cheap to read again. Large ones are few, and expensive to lose. So the small ones together take
+    only `small_share` of the capacity, or 16 MiB if that is more, and beyond it evict each other.
+    """
+
+    def __init__(self, capacity_bytes: int, *, small_share: float = 1.0) -> None:
         self.capacity_bytes = capacity_bytes
         self.size_bytes = 0
         self.generation = 0
         """Counts the calls of `clear`."""
         self._entries: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+        self._small_sizes: OrderedDict[Hashable, int] = OrderedDict()
+        self._small_bytes = 0
+        self._small_capacity_bytes = max(capacity_bytes * small_share, _SMALL_CAPACITY_BYTES_MIN)
         self._lock = threading.RLock()
 
     def get(self, key: Hashable) -> Any:
@@ -35,6 +48,11 @@ class Cache:
                 return
             self._entries[key] = item, size_bytes
             self.size_bytes += size_bytes
+            if size_bytes < SMALL_OBJECT_BYTES:
+                self._small_sizes[key] = size_bytes
+                self._small_bytes += size_bytes
+            while self._small_bytes > self._small_capacity_bytes:
+                self.discard(next(iter(self._small_sizes)))
             while self.size_bytes > self.capacity_bytes:
                 self.discard(next(iter(self._entries)))
 
@@ -42,12 +60,14 @@ class Cache:
         """Drop the object of a key, if there is one."""
         with self._lock:
             self.size_bytes -= self._entries.pop(key, (None, 0))[1]
+            self._small_bytes -= self._small_sizes.pop(key, 0)
 
     def clear(self) -> None:
         """Drop all objects, and reject those that are being computed."""
         with self._lock:
             self._entries.clear()
-            self.size_bytes = 0
+            self._small_sizes.clear()
+            self.size_bytes = self._small_bytes = 0
             self.generation += 1
 
 

@@ -18,9 +18,9 @@ from statehouse.models.state import StateResult
 
 Item = TypeVar("Item")
 
-_RECENT_KEYS_MAX: Final = 1024
+RECENT_KEYS_MAX: Final = 1024
 """The most rows that one call of `recent_keys` returns."""
-_GROWTH_FACTOR: Final = 4
+GROWTH_FACTOR: Final = 4
 """How many times more rows each further read takes."""
 
 
@@ -80,13 +80,13 @@ async def newest(
 
     if count is not None:
         row_limit = rows_per_object * max(count, 1)
-        while row_limit <= _RECENT_KEYS_MAX:
+        while row_limit <= RECENT_KEYS_MAX:
             rows = await client.tooling.recent_keys(agent_id, prefix, limit=row_limit, **options)
             objects = await objects_in(rows)
             has_read_all_rows = len(rows) < row_limit
             if has_read_all_rows or _count_in_final_order(objects, oldest_row=rows[-1]) >= count:
                 return objects[:count]
-            row_limit *= _GROWTH_FACTOR
+            row_limit *= GROWTH_FACTOR
 
     # All objects are wanted, or more rows are needed than `recent_keys` returns.
     rows = await client.scan_prefix(agent_id, prefix, **options)

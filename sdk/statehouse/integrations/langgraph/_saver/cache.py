@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse._bridge import location_of
+from statehouse._bridge import ALL_VALUES, NO_VALUES, location_of
 from statehouse._values.cache import Cache, Partition
 from statehouse.integrations.langgraph._format.chunks import (
     chunk_prefixes,
@@ -18,12 +18,7 @@ from statehouse.integrations.langgraph._format.chunks import (
 )
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized, delta_channels
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
-from statehouse.integrations.langgraph._saver.cached_rows import (
-    ALL_VALUES,
-    NO_ROWS,
-    NO_VALUES,
-    Rows,
-)
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
     check_well_formed,
@@ -35,6 +30,8 @@ from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.writer import GraphState, keys_of, value_versions
 
 CACHE_BYTES_DEFAULT: Final = 128 * 1024 * 1024
+SMALL_THREADS_SHARE: Final = 1 / 4
+"""How much of a cache the small threads may take together; see `Cache`."""
 LAYOUTS_MAX: Final = 10_000
 
 _GRAPH_OVERHEAD_BYTES: Final = 2048

@@ -10,14 +10,10 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Self
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse._bridge import read_changed
+from statehouse._bridge import ALL_VALUES, read_changed
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import batches
 from statehouse.models.state import us_of_datetime
-
-ALL_VALUES: Final = 0
-NO_VALUES: Final = 2**64 - 1
-"""Only the `key` of such a result may be used."""
 
 _ROW_OVERHEAD_BYTES: Final = 512
 _PARSED_BYTES_PER_JSON_BYTE: Final = 6

@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get
+from statehouse._bridge import NO_VALUES
 from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import GraphKeys
-from statehouse.integrations.langgraph._saver.cached_rows import NO_VALUES
 from statehouse.models.history import Lineage
 
 

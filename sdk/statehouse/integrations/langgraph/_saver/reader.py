@@ -13,7 +13,7 @@ from langgraph.checkpoint.base import (
 )
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse._bridge import read_changed
+from statehouse._bridge import ALL_VALUES, NO_VALUES, read_changed
 from statehouse._values.codec import encode
 from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError, TrimmedError
@@ -43,13 +43,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
-from statehouse.integrations.langgraph._saver.cached_rows import (
-    ALL_VALUES,
-    NO_ROWS,
-    NO_VALUES,
-    Row,
-    Rows,
-)
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows
 from statehouse.integrations.langgraph._saver.origins import is_witness, origins_of, witness_query
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 

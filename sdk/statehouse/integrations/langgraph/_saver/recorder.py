@@ -37,6 +37,7 @@ from statehouse.integrations.langgraph._runtime.model_calls import (
 )
 from statehouse.integrations.langgraph._runtime.pending_calls import PendingCalls
 from statehouse.integrations.langgraph._saver import tracebacks
+from statehouse.integrations.langgraph._saver.cache import SMALL_THREADS_SHARE
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.thread_records import (
     Batch,
@@ -56,7 +57,7 @@ class Recorder:
     """Keeps the newest chain of each thread that a saver has run lately. It is thread-safe."""
 
     def __init__(self, cache_bytes: int) -> None:
-        self._cache = Cache(cache_bytes)
+        self._cache = Cache(cache_bytes, small_share=SMALL_THREADS_SHARE)
         follow_model_calls()
 
     async def start_run(self, client: AsyncStatehouse, codec: Codec, run: FencedRun) -> None:

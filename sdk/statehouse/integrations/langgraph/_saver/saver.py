@@ -89,6 +89,7 @@ from statehouse.integrations.langgraph._saver.amendment import Amendment, id_aft
 from statehouse.integrations.langgraph._saver.answer_tools import AnswerToolsWriter
 from statehouse.integrations.langgraph._saver.cache import (
     CACHE_BYTES_DEFAULT,
+    SMALL_THREADS_SHARE,
     GraphCache,
     decode_latest,
     read_latest,
@@ -157,8 +158,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             to before it. It does not detect other changes to the history.
         erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
             history what they delete. Erasing a thread also erases its copies.
-        cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Every
-            load is still checked with the cluster. 0 turns the cache off.
+        cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Threads
+            under 1 MiB share a quarter of it. Every load is still checked with the cluster. 0 turns
+            the cache off.
         answer_tools: The tools whose arguments reach a customer, such as `["send_email"]`, or `[]`
             if none do. A trace counts their calls as answers. With its first checkpoint, the saver
             adds them to the namespace's list, which applies to all threads, old and new.
@@ -202,7 +204,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._answer_tools = AnswerToolsWriter(answer_tools)
         self._head_file = None if head_file is None else HeadFile(head_file)
         self._clients = Clients(client, head_file=self._head_file, **options)
-        self._cache = GraphCache(Cache(cache_bytes))
+        self._cache = GraphCache(Cache(cache_bytes, small_share=SMALL_THREADS_SHARE))
         self._read_only = Cache(_READ_ONLY_MAX)
         """Recently loaded checkpoints of LangGraph.js, which could not read what Python adds."""
         self._claim: ThreadClaim | None = None

@@ -38,11 +38,7 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
     Raises:
         InvalidRequestError: An operator is unknown, or lacks its list.
     """
-    conditions = [
-        (field, name, operand if isinstance(operand, float) else to_json(operand))
-        for field, clause in (filter or {}).items()
-        for name, operand in (clause if isinstance(clause, dict) else {"$eq": clause}).items()
-    ]
+    conditions = _conditions(filter)
     for field, name, operand in conditions:
         if name in _LIST_OPERATORS and not isinstance(operand, list):
             raise InvalidRequestError(f"{name} needs a list, got {operand!r:.60}")
@@ -54,6 +50,20 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
     return lambda value: all(
         _is_match(value, field, name, operand) for field, name, operand in conditions
     )
+
+
+def filter_key(filter: Mapping[str, Any] | None) -> str:
+    """Return a text that two filters share only if they select the same items."""
+    return repr(_conditions(filter))
+
+
+def _conditions(filter: Mapping[str, Any] | None) -> list[tuple[str, str, Any]]:
+    """Return the field, the operator and the operand of each condition."""
+    return [
+        (field, name, operand if isinstance(operand, float) else to_json(operand))
+        for field, clause in (filter or {}).items()
+        for name, operand in (clause if isinstance(clause, dict) else {"$eq": clause}).items()
+    ]
 
 
 def matches(condition: MatchCondition, namespace: Namespace) -> bool:

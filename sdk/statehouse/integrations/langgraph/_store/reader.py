@@ -1,12 +1,14 @@
 """Runs the reads of a batch of store operations."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from langgraph.store.base import GetOp, PutOp, SearchOp
 
 from statehouse import AsyncStatehouse, Get
+from statehouse._bridge import search_cache_of
 from statehouse.conversations._threads import recency
 from statehouse.conversations._threads.recency import Updated
 from statehouse.integrations._base.batching import batches, query_bytes
@@ -17,8 +19,9 @@ from statehouse.integrations.langgraph._format.store_layout import (
     item_address,
     key_prefix,
 )
-from statehouse.integrations.langgraph._store.filters import compile_filter
+from statehouse.integrations.langgraph._store.filters import compile_filter, filter_key
 from statehouse.integrations.langgraph._store.items import StoredItem
+from statehouse.integrations.langgraph._store.paging import ItemChangedError, Pager
 
 
 async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
@@ -50,19 +53,36 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     agents = (
         [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
     )
-    found: list[Updated[StoredItem]] = []
-    for agent_id in agents:
-        found += await recency.newest(
-            client,
-            agent_id,
-            key_prefix(namespace),
-            count,
-            partial(select, agent_id),
-            # Without a filter, nearly every row is an item of the result.
-            rows_per_object=2 if op.filter else 1,
-        )
-    found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
-    return [updated.item for updated in found[op.offset : count]]
+    prefix = key_prefix(namespace)
+    pager = Pager(client, await search_cache_of(client), (namespace, filter_key(op.filter)))
+    page = None
+    if op.offset > 0 and op.limit > 0:
+        with suppress(ItemChangedError):
+            page = await pager.later_page(agents, prefix, op.offset, op.limit, select)
+
+    async def select_and_note(agent_id: str, rows: list[Any]) -> list[Updated[StoredItem]]:
+        selected = await select(agent_id, rows)
+        pager.note(agent_id, rows, selected)
+        return selected
+
+    if page is None:
+        found: list[Updated[StoredItem]] = []
+        for agent_id in agents:
+            found += await recency.newest(
+                client,
+                agent_id,
+                prefix,
+                count,
+                partial(select_and_note, agent_id),
+                # Without a filter, nearly every row is an item of the result.
+                rows_per_object=2 if op.filter else 1,
+            )
+        found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
+        page = [updated.item for updated in found[op.offset : count]]
+    may_have_next_page = len(page) == op.limit
+    if may_have_next_page:
+        pager.remember()
+    return page
 
 
 def has_query(op: SearchOp) -> bool:
