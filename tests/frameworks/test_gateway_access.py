@@ -75,7 +75,7 @@ def test_every_call_has_an_example():
 
 
 def reveals_secret(gateway, example):
-    return SECRET in json.dumps(gateway.call(example.name, **example.body))
+    return example.revealed in json.dumps(gateway.call(example.name, **example.body))
 
 
 def check_denied(gateway, example):
@@ -96,7 +96,7 @@ def test_each_call_needs_its_permissions(example, populated, admin, tokens):
     if example.writes:
         check_denied(reader, example)
     else:
-        assert reveals_secret(gateway, example)
+        assert reveals_secret(gateway, example), "if it cannot, give its Example `revealed=`"
         assert reveals_secret(reader, example)
     check_denied(stranger, example)
     for token in ("", "unknown"):

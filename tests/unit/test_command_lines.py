@@ -212,3 +212,22 @@ def test_every_command_refuses_an_option_as_a_value_and_an_empty_value(program, 
         root = ArgparseCommand(program, parser_of(program, monkeypatch))
     slips = [f"{each.path} {slip}" for each in commands_of(root) for slip in accepted_slips(each)]
     assert slips == []
+
+
+def test_every_command_of_statehousectl_is_registered():
+    def with_subcommands(command):
+        yield command
+        if isinstance(command, click.Group):
+            context = click.Context(command)
+            for name in command.list_commands(context):
+                yield from with_subcommands(command.get_command(context, name))
+
+    registered = set(with_subcommands(pkgutil.resolve_name("statehouse.cli.main:cli")))
+    unregistered = []
+    for module in pkgutil.iter_modules([str(ROOT / "sdk/statehouse/cli")]):
+        if module.name == "__main__":
+            continue
+        for name, value in vars(pkgutil.resolve_name(f"statehouse.cli.{module.name}")).items():
+            if isinstance(value, click.Command) and value not in registered:
+                unregistered.append(f"{module.name}:{name.replace('_', '-')}")
+    assert unregistered == [], "add these to _SECTIONS in sdk/statehouse/cli/main.py"

@@ -76,6 +76,14 @@ class Call:
     handler: Callable[[Caller, Any], Awaitable[Any]]
     writes: bool = False
 
+    def __post_init__(self) -> None:
+        request_type = self.request_type
+        if not (isinstance(request_type, type) and issubclass(request_type, Body)):
+            raise TypeError(
+                f"the request of the call {self.name!r} is {request_type!r}; make it a subclass of"
+                " statehouse.gateway.call.Body"
+            )
+
     @cached_property
     def request_type(self) -> Any:
         _, request = inspect.signature(self.handler).parameters

@@ -16,6 +16,9 @@ from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.requirements import RequirementsOf
 
 _STALE: Final = common_pb2.CONSISTENCY_STALE
+_READ_FIELDS: Final = frozenset({"consistency", "at_least"})
+"""What `services/reads.py` takes from any request for which it opens a view."""
+_RANGE_READ_FIELDS: Final = _READ_FIELDS | {"verified", "allow_follower"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +58,26 @@ class MethodSpec:
     """Whether the method is for operators, or only for admins. The node logs each such call."""
 
     def __post_init__(self) -> None:
+        self._check_request_fields()
         verbs = {requirement.verb for requirement in self.requires(self.method.request())}
         object.__setattr__(self, "is_privileged", OPERATE in verbs or verbs == {ADMIN})
+
+    def _check_request_fields(self) -> None:
+        """Fail at start-up, because types cannot show that the shared read path lacks a field."""
+        request = self.method.request.DESCRIPTOR
+        fields = set(request.fields_by_name)
+        if self.rows is not None:
+            missing = _RANGE_READ_FIELDS - fields
+        elif fields & _READ_FIELDS:
+            missing = _READ_FIELDS - fields
+        else:
+            return
+        if missing:
+            raise ValueError(
+                f"{request.name} lacks the fields {sorted(missing)}, which the node needs to serve"
+                f" {self.method.name}: copy them from ScanRequest in proto/, and run"
+                " scripts/tools/generate_proto.py"
+            )
 
     def admit(self, caller: Caller, request: Any) -> None:
         """Charge a call to its caller's quota, and validate it. Raises RequestError."""

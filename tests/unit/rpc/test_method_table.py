@@ -15,6 +15,7 @@ from statehouse_proto import frames, local_socket
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import common_pb2, state_pb2
 from statehouse_server.rpc.auth import quotas
+from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.method_table import cluster_methods, of_service
 from statehouse_server.rpc.v1 import leader_route
 
@@ -265,3 +266,8 @@ def test_each_method_must_be_declared_exactly_once():
     for wrong in (specs[1:], [*specs, specs[0]]):
         with pytest.raises(ValueError, match="but declares"):
             of_service(CLUSTER_SERVICE, wrong)
+
+
+def test_a_range_read_whose_request_lacks_a_field_is_not_declared():
+    with pytest.raises(ValueError, match=r"ListAgentsRequest lacks .*'verified'.*copy them"):
+        MethodSpec(V2["ListAgents"][1], Mock(), None, Mock(), rows=Mock())

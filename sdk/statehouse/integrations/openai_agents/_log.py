@@ -106,8 +106,10 @@ class _Seen(NamedTuple):
     last_key_read: str
 
     def is_still_in(self, rows: Sequence[StateResult]) -> bool:
-        """Return whether none of these items was removed from a session."""
-        return self.ever_read.union((self.versions or {}).items()).issubset(_versions(rows).items())
+        """Return whether a session still has every item that this object has read or added."""
+        current_versions = _versions(rows)
+        seen_items = [*self.ever_read, *(self.versions or {}).items()]
+        return all(current_versions.get(key) == commit_ts for key, commit_ts in seen_items)
 
     def is_exactly(self, rows: Sequence[StateResult]) -> bool:
         """Return whether nothing was removed from a session, and nothing added unnoticed."""
