@@ -65,6 +65,15 @@ def test_correct_run_passes_and_is_counted(tmp_path):
     assert result.longest_silence_s < 0.1
 
 
+def test_the_longest_outage_names_its_fault(tmp_path):
+    commits = [commit(number) for number in range(1, 1001) if not 400 < number < 600]
+    write_history(tmp_path / "history-p0.jsonl", commits)
+    earlier = InjectedFault("kill", "n2", 0, 1, 0.1, 0, SECOND_NS)
+    later = InjectedFault("partition", "n3", 4, 5, 0.1, 4 * SECOND_NS, 5 * SECOND_NS)
+    result = verdict.evaluate(tmp_path, [earlier, PAUSE, later], {}, [], 5.0)
+    assert (result.longest_silence_s, result.longest_silence_fault) == (1.0, "pause")
+
+
 def test_lost_write_fails_the_run(tmp_path):
     assert evaluate(tmp_path, EVENTS[:-1]).violations
 

@@ -43,6 +43,8 @@ class Verdict:
     duration_s: float = 0.0
     longest_silence_s: float = 0.0
     """The longest gap between two acknowledged commits of any clients."""
+    longest_silence_fault: str = ""
+    """The kind of the last fault that began before that gap ended; "" if there was none."""
     writes_again_s: list[float] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
 
@@ -62,13 +64,16 @@ def evaluate(
     operations.sort(key=lambda operation: operation.called_at_ns)
     events = next(iter(logs.values()), [])
     violations = [*problems, *_client_errors(directory)]
+    gap_from_ns, gap_to_ns = _longest_commit_gap(operations)
+    earlier_faults = [fault.kind for fault in injected if fault.began_ns < gap_to_ns]
     verdict = Verdict(
         operations=len(operations),
         faults=len(injected),
         faults_by_kind=dict(Counter(fault.kind for fault in injected)),
         events=len(events),
         duration_s=round(duration_s, 1),
-        longest_silence_s=_longest_commit_gap_s(operations),
+        longest_silence_s=round((gap_to_ns - gap_from_ns) / 1e9, 2),
+        longest_silence_fault=earlier_faults[-1] if earlier_faults else "",
         writes_again_s=sorted(round(fault.writes_again_s, 2) for fault in injected),
         violations=violations,
     )
@@ -106,14 +111,14 @@ def broken_chain(name: str, data: Path) -> list[str]:
     return []
 
 
-def _longest_commit_gap_s(operations: Sequence[history.Operation]) -> float:
+def _longest_commit_gap(operations: Sequence[history.Operation]) -> tuple[int, int]:
+    """Return when the longest gap between acknowledged commits began and ended, in nanoseconds."""
     return_times_ns = sorted(
         operation.returned_at_ns or 0
         for operation in operations
         if isinstance(operation, history.Commit) and operation.outcome == history.OK
     )
-    gaps = (later - earlier for earlier, later in pairwise(return_times_ns))
-    return round(max(gaps, default=0) / 1e9, 2)
+    return max(pairwise(return_times_ns), key=lambda gap: gap[1] - gap[0], default=(0, 0))
 
 
 def _client_errors(directory: Path) -> Iterator[str]:
