@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.transaction import AsyncTransaction
-from statehouse._calls import cluster, erasure, ownership, reads
+from statehouse._calls import cluster, erasure, forks, ownership, reads
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import (
     AsyncSession,
@@ -37,9 +37,11 @@ __all__ = [
     "Location",
     "RollbackGuard",
     "erase_examined",
+    "fork_unless_written",
     "inline_view",
     "is_node_kept",
     "keep_node_if_dropped",
+    "live_forks",
     "location_of",
     "new_async_client",
     "new_blocking_client",
@@ -136,6 +138,37 @@ async def erase_examined(
     await _session(client).run(ownership.check_erasure, client.namespace, agent_id, change)
     status: ErasureStatus = await _session(client).run(erasure.erase, request, 0, None)
     return status
+
+
+async def live_forks(
+    client: AsyncStatehouse, agent_id: str, change: ErasureChange
+) -> tuple[list[str], bool]:
+    """Return the descendants of an agent, parents first, and whether some may be missing.
+
+    Unlike a dry run of `erase`, this has every fork that the caller may read and that is not
+    removed, whatever it stores.
+    """
+    request = erasure.ErasureRequest(
+        client.namespace,
+        agent_id,
+        change,
+        reason="",
+        metadata=requests.metadata(),
+        forks=True,
+        remove=False,
+        claims=_scope(client).write_claims(),
+    )
+    result: tuple[list[str], bool] = await _session(client).run(erasure.live_forks, request)
+    return result
+
+
+async def fork_unless_written(
+    client: AsyncStatehouse, agent_id: str, new_agent_id: str, key: str, *, since: int, actor: str
+) -> None:
+    """Like one attempt of `client.fork`. Raises ConflictError if `key` changed after `since`."""
+    tx = _scope(client).transaction({"actor": actor})
+    tx.require(agent_id, key, unchanged_since=since)
+    await _session(client).run(forks.fork, tx, agent_id, new_agent_id, None)
 
 
 def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded) -> None:

@@ -15,7 +15,8 @@ from langgraph.graph import START, StateGraph
 from statehouse._session.session import Session
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import deletion, deltas
+from statehouse.integrations.langgraph._saver import deletion, deltas, erasure
+from statehouse.integrations.langgraph._saver import saver as saver_module
 
 from statehouse import ConflictError, InvalidRequestError, Statehouse
 from tests.frameworks.expiry_support import retention_runner
@@ -280,14 +281,11 @@ def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, c
 # -- Erasing
 
 
-def test_an_erasing_prune_says_what_it_has_done_if_the_thread_is_copied_meanwhile(
-    client, before_commit
-):
+def test_an_erasing_prune_detaches_a_copy_that_is_made_meanwhile(client, before_commit):
     saver = StatehouseSaver(client, erase_on_delete=True)
     say(client, "t", "one")
     before_commit(2, lambda: saver.copy_thread("t", "copy"))
-    with pytest.raises(InvalidRequestError, match=r"were deleted, but not erased.*'copy'"):
-        saver.prune(["t"])
+    saver.prune(["t"])
     assert texts(client, "t") == texts(client, "copy") == ["one"]
 
 
@@ -313,18 +311,17 @@ def test_an_erasing_delete_spares_the_next_conversation_and_its_copies(client, h
         saver.copy_thread("t", "new copy")
         say(client, "new copy", "newer")
 
-    erase_thread = deletion.erase_thread
-
     def after_the_next_conversation(*arguments):
         begin_again()
-        return erase_thread(*arguments)
+        return erasure.erase_thread(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(deletion, "erase_thread", after_the_next_conversation)
+        patch.setattr(saver_module, "erase_thread", after_the_next_conversation)
         saver.delete_thread("t")
     assert texts(client, "t") == ["new"]
     assert texts(client, "new copy") == ["new", "newer"]
-    assert texts(client, "old copy") == []
+    assert texts(client, "old copy") == ["secret", "more"]
+    saver.delete_thread("old copy")
     assert not is_in_history(client, "secret")
 
 

@@ -326,9 +326,7 @@ class Scenario:
         self.may_lose_history = True
         self.workers[0].checkpointer.prune([thread])
 
-    def turns_beside_a_prune(self, original):
-        # An erasing prune rejects a thread that has copies.
-        thread = [original, *self.copies_of(original)][-1]
+    def turns_beside_a_prune(self, thread):
         self.may_lose_history = True
         # LangGraph's background threads draw from this, in an order that may vary.
         pace = random.Random(self.rng.random())
@@ -339,13 +337,13 @@ class Scenario:
                 with self.before_transactions(lambda: prune.advance(pace.choice([0, 0, 0, 1, 2]))):
                     self.turn(thread)
         self.commits_during_prunes.update(range(start, self.client.head().commit_ts))
-        if thread != original:
-            self.check(thread)
+        for name in self.copies_of(thread):
+            self.check(name)
 
     def roll_back(self, thread):
         run_id, latest_id = f"run-{next(self.numbers)}", max(self.stored_ids(thread))
         self.turn(thread, run_id=run_id)
-        erases = self.rng.random() < 0.5 and not self.copies_of(thread)
+        erases = self.rng.random() < 0.5
         (self.eraser if erases else self.workers[0].checkpointer).delete_for_runs([run_id])
         self.drop_from_mirror(thread, after=latest_id)
 
@@ -357,9 +355,8 @@ class Scenario:
 
     def erase(self, thread):
         self.eraser.delete_thread(thread)
-        for name in [thread, *self.copies_of(thread)]:
-            self.threads.remove(name)
-            assert self.workers[0].checkpointer.get_tuple(config_of(name)) is None
+        self.threads.remove(thread)
+        assert self.workers[0].checkpointer.get_tuple(config_of(thread)) is None
         for other in self.threads:
             self.check(other)
 

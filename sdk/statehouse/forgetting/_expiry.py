@@ -21,6 +21,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
 from statehouse import AsyncStatehouse
+from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
@@ -386,7 +387,8 @@ def _is_activity(commit: ReplayEvent) -> bool:
     # Forgetting one customer must not postpone the expiry of the threads that read their memories.
     if any(erases_only_requests(operation.system_change) for operation in commit.operations):
         return False
-    return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON)
+    # Nor must erasing a thread postpone that of its copies, which it writes again.
+    return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON, AFTER_REWRITE)
 
 
 def _descendants(dry_run: ErasureStatus) -> set[str]:

@@ -2597,7 +2597,7 @@ export interface components {
         };
         /**
          * ThreadDeleteRequest
-         * @description With `erase`, the thread's history and its copies are erased too.
+         * @description With `erase`, the thread's history is erased too. Its copies keep their data.
          */
         ThreadDeleteRequest: {
             thread_id: string;

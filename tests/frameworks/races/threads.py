@@ -134,8 +134,11 @@ class Thread(Scene):
         return Call(lambda: self._saver().acopy_thread("thread", "copy"), step, is_repeatable=False)
 
     def prune(self):
+        def erases(_result, state):
+            return () if state.copy else self.if_erasing("note")
+
         self._may_be_pruned = True
-        return Call(lambda: self._saver().aprune(["thread"]), unchanged, self.if_erasing("note"))
+        return Call(lambda: self._saver().aprune(["thread"]), unchanged, erases)
 
     def rollback(self):
         """Delete the third run."""
@@ -191,19 +194,13 @@ class Thread(Scene):
 
     def _deleting(self, run):
         def step(state, _result):
-            if not self.erase:
-                yield state._replace(thread=())
-                return
-            # The copy loses what it has inherited, before or after the thread goes.
-            yield Then(state._replace(thread=()), erase_copy)
-            if state.copy:
-                yield Then(state._replace(copy=()), step)
+            return [state._replace(thread=())]
 
-        def erase_copy(state, _result):
-            is_inherited = state.copy[:1] == HISTORY[:1]
-            return [Then(state._replace(copy=()) if is_inherited else state, unchanged)]
+        def erases(_result, state):
+            # A copy keeps the whole history, with the note that was replaced.
+            return () if state.copy[:1] == HISTORY[:1] else self.if_erasing("note", *HISTORY)
 
-        return Call(run, step, self.if_erasing("note", *HISTORY))
+        return Call(run, step, erases)
 
     def _saver(self, **options):
         return StatehouseSaver(self.client, erase_on_delete=self.erase, **options)

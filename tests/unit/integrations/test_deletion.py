@@ -9,11 +9,10 @@ from statehouse.integrations._base.deletion import (
     delete_agent,
     erase_values,
     finish_erasures,
-    remove_if_empty,
     schedule_erasure,
 )
 
-from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse import AsyncStatehouse
 
 
 def run(client, operation, *arguments, **options):
@@ -80,23 +79,3 @@ def test_a_scheduled_erasure_is_finished_later_and_spares_newer_values(statehous
     # A copy of the job would erase everything older than the copy.
     with pytest.raises(ManagedKeyError):
         statehouse.rollback("store", tx.commit_ts)
-
-
-def test_remove_if_empty_spares_a_concurrent_write(statehouse, monkeypatch):
-    statehouse.delete("session", "item")
-    list_keys = AsyncTransaction.list_keys
-
-    async def list_then_write(*arguments, **options):
-        keys = await list_keys(*arguments, **options)
-        statehouse.put("session", "item", "later")
-        return keys
-
-    with monkeypatch.context() as patch:
-        patch.setattr(AsyncTransaction, "list_keys", list_then_write)
-        run(statehouse, remove_if_empty, "session")
-    run(statehouse, remove_if_empty, "session")
-    assert statehouse.get("session", "item") == "later"
-    statehouse.delete("session", "item")
-    for _ in range(2):
-        run(statehouse, remove_if_empty, "session")
-    assert statehouse.list_agents() == []

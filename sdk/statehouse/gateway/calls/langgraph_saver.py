@@ -347,7 +347,7 @@ async def delta_history(caller: Caller, request: DeltaHistoryRequest) -> DeltaHi
 
 
 class ThreadDeleteRequest(Body):
-    """With `erase`, the thread's history and its copies are erased too."""
+    """With `erase`, the thread's history is erased too. Its copies keep their data."""
 
     thread_id: Name
     erase: bool = False

@@ -23,7 +23,6 @@ from statehouse import (
     AsyncTransaction,
     ConflictError,
     NotFoundError,
-    TransactionAbortedError,
 )
 from statehouse.errors import AgentNotFoundError
 from statehouse.models import Ownership
@@ -59,21 +58,6 @@ async def delete_agent(
             )
         else:
             await client.remove_agent(agent_id, **metadata)
-
-
-async def remove_if_empty(client: AsyncStatehouse, agent_id: str, **metadata: Any) -> None:
-    """Remove an agent, unless it has a key or a concurrent commit writes one."""
-    tx = client.begin_transaction(**metadata)
-    if await tx.list_keys(agent_id, limit=1):
-        return
-    tx.remove_agent(agent_id)
-    try:
-        await tx.commit()
-    except ConflictError:
-        return
-    except TransactionAbortedError as error:
-        if not isinstance(error.cause, AgentNotFoundError):
-            raise
 
 
 async def erase_values(

@@ -48,6 +48,8 @@ TRANSCRIPTS: Final = "langgraph/transcript/"
 REQUESTS: Final = REQUESTS_PREFIX
 DELETIONS: Final = "langgraph/deletions"
 """Deleted by each commit that deletes checkpoints, for other commits to depend on."""
+DETACHED: Final = "langgraph/detached"
+"""In a copy of a thread: written once the copy has stored the values that it had inherited."""
 KEPT_CHUNKS: Final = f"{RESERVED}kept/"
 """Replaces `CHANNELS` in the key of a precondition, which then fails if that chunk is trimmed."""
 LATEST_LABELS: Final = "langgraph/latest/"

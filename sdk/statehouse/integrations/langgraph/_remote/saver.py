@@ -55,8 +55,10 @@ from statehouse.integrations.langgraph._remote.values import (
 )
 from statehouse.integrations.langgraph._runtime.fences import FencedRun, RemoteFences, read_fence
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS, Inputs
-from statehouse.integrations.langgraph._saver import deletion, reasons
+from statehouse.integrations.langgraph._saver import reasons
 from statehouse.integrations.langgraph._saver.cache import GraphCache
+from statehouse.integrations.langgraph._saver.copies import warn_of_copies
+from statehouse.integrations.langgraph._saver.erasure import erase_thread
 from statehouse.integrations.langgraph._saver.group_commit import (
     CheckpointCommit,
     TaskResult,
@@ -320,15 +322,15 @@ class RawSaver(StatehouseSaver):
         return all(row.exists for row in rows)
 
     async def delete(self, thread_id: str, *, erase: bool) -> None:
-        """Delete a thread. With `erase`, also erase its history and its copies."""
+        """Delete a thread. With `erase`, also erase its history, but not its copies."""
         thread = GraphKeys(thread_id, "").thread
         deleted_at = await self._delete_one_thread(self._client, thread)
         for graph in self._latest.keys():  # noqa: SIM118
             if graph.thread == thread:
                 self._latest.discard(graph)
         if erase:
-            remaining = await deletion.erase_thread(self._client, thread, deleted_at)
-            deletion.check_copies_erased({thread: remaining})
+            copies = await erase_thread(self._client, self._codec, self._begin, thread, deleted_at)
+            warn_of_copies(thread, copies)
 
     async def _parent_values(self, config: Config, etag: str) -> RawValues:
         graph, digest = GraphKeys.of(config), etag.removesuffix(_STOPPED)

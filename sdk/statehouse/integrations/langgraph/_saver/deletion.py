@@ -8,7 +8,7 @@ A turn, a copy or a crash may come between any two calls. So every deletion foll
   after one of them can therefore be read.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -20,15 +20,12 @@ from statehouse import (
     ConflictError,
     InvalidRequestError,
     NotFoundError,
-    StaleOwnerError,
-    StatehouseError,
 )
 from statehouse.conversations._decoding.tagging import FRAMEWORK
 from statehouse.conversations.model import THREAD_DELETED
-from statehouse.errors import LostValueError, PermissionDeniedError, TrimmedError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
-from statehouse.integrations._base.deletion import erase_values, remove_if_empty
 from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
@@ -43,11 +40,7 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
 )
 from statehouse.integrations.langgraph._saver import unlisted_deltas
-from statehouse.integrations.langgraph._saver.erasure import (
-    check_no_copies,
-    copies_of,
-    erase_deleted,
-)
+from statehouse.integrations.langgraph._saver.erasure import erase_deleted
 from statehouse.integrations.langgraph._saver.origins import origins_of
 from statehouse.integrations.langgraph._saver.reader import (
     ancestors,
@@ -57,13 +50,8 @@ from statehouse.integrations.langgraph._saver.reader import (
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.retagging import retag
 from statehouse.integrations.langgraph._saver.tagging import NAME
-from statehouse.models.attributes import ATTRIBUTES_KEY
-from statehouse.models.retention import ErasureStatus
 
 Begin = Callable[..., AsyncTransaction]
-
-
-_METADATA: Final[dict[str, Any]] = {"actor": "langgraph", "reason": THREAD_DELETED}
 
 _REQUIRED_CHUNKS_MAX: Final = 4000
 """Per commit, out of its 4,096 preconditions."""
@@ -156,80 +144,6 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
             with suppress(NotFoundError):
                 await client.labels.delete(thread, label.name, actor="langgraph")
     return deleted_at
-
-
-async def erase_thread(client: AsyncStatehouse, thread: str, deleted_at: int) -> list[str]:
-    """Erase the saver's keys in a deleted thread and its copies, and remove emptied copies.
-
-    A conversation that has begun since `deleted_at` stays, and so do its copies.
-
-    Returns the copies that still have values, for `check_copies_erased`.
-    """
-    try:
-        preview = await client.erase(thread, prefix=THREAD_KEYS, forks=True, dry_run=True)
-    except NotFoundError:
-        return []
-    for copy in preview.forks:
-        if not await _is_later_copy(client, copy.agent, thread, deleted_at):
-            with suppress(PermissionDeniedError):  # It is returned below.
-                await erase_values(client, copy.agent, prefixes=[THREAD_KEYS], **_METADATA)
-    erased = await _erase_ended_conversation(client, thread, deleted_at)
-    before = erased.before or erased.commit_ts
-    with suppress(NotFoundError):
-        await client.erase(
-            thread, key=ATTRIBUTES_KEY, before=before, forks=True, timeout=0, **_METADATA
-        )
-    for name in sorted(await copies_of(client, thread)):
-        with suppress(StaleOwnerError):
-            await remove_if_empty(client, name, **_METADATA)
-    remaining = [copy.agent for copy in erased.remaining if copy.relation == "fork"]
-    return [
-        name for name in remaining if not await _is_later_copy(client, name, thread, deleted_at)
-    ]
-
-
-async def _is_later_copy(client: AsyncStatehouse, copy: str, thread: str, deleted_at: int) -> bool:
-    """Return whether a copy descends from the conversation that followed a thread's deletion."""
-    try:
-        lineage = await client.lineage(copy, forks=False)
-    except (NotFoundError, PermissionDeniedError):
-        return False
-    return any(
-        point.parent_id == thread and point.commit_ts > deleted_at for point in lineage.ancestry
-    )
-
-
-async def _erase_ended_conversation(
-    client: AsyncStatehouse, thread: str, deleted_at: int
-) -> ErasureStatus:
-    """Erase all of the saver's values, or those up to `deleted_at` if the thread has begun again.
-
-    Always erasing with `before` would be simpler. But such an erasure does not stop a run of the
-    ended conversation from storing memories; see `_base/fence.py`.
-    """
-    erase = partial(client.erase, thread, prefix=THREAD_KEYS, timeout=0, **_METADATA)
-
-    async def attempt() -> ErasureStatus:
-        since = await _now(client, thread)
-        if await client.list_keys(thread, prefix=CHECKPOINTS, limit=1):
-            return await erase(before=deleted_at + 1)
-        return await erase(if_unchanged_since=since)
-
-    return await retry_conflicts(client, attempt)
-
-
-def check_copies_erased(remaining: Mapping[str, list[str]]) -> None:
-    """Raise if a copy still has values, given the result of `erase_thread` for each thread."""
-    problems = [
-        f"thread {thread!r} was erased, but its copies {copies} were not"
-        for thread, copies in remaining.items()
-        if copies
-    ]
-    if problems:
-        raise StatehouseError(
-            f"{'; '.join(problems)}: they were written during this call, an unrelated thread had"
-            " the same id, or you lack permission. Check them and delete them manually"
-        )
 
 
 # -- Some checkpoints of a thread
@@ -338,8 +252,6 @@ async def _delete(
     async def attempt() -> None:
         nonlocal commits
         since = await _now(client, thread)
-        if erase and not commits:  # The erasure checks again, and says what was done by then.
-            await check_no_copies(client, thread)
         try:
             steps = await _plan(client, codec, thread, await choose())
         except LostValueError as error:

@@ -1,4 +1,4 @@
-"""Erases what deleted checkpoints left in a thread's history, and keeps the other checkpoints.
+"""Erases deleted threads and checkpoints from history, and keeps all others, also in copies.
 
 Checkpoints share the chunks of their channels, and an erasure selects versions by age, not
 individually. So, like a copying garbage collector, this rewrites everything that is still needed,
@@ -7,19 +7,29 @@ thread may run concurrently, and an interrupted call is safe to retry.
 
 The new commits become the thread's steps, and a fork from one inherits only what precedes it. So
 they keep the order of a run: the attributes, then each checkpoint followed by its pending writes.
+
+A copy of the thread reads the same versions. So the same rewrite first *detaches* each copy, and
+the erasure commits only if the thread has not been copied since. Nothing is erased in a copy.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, NotFoundError
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    ConflictError,
+    NotFoundError,
+    StatehouseError,
+)
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._values.names import name_or_segment
-from statehouse.errors import LostValueError, TooLargeError, TrimmedError
+from statehouse.conversations.model import THREAD_DELETED
+from statehouse.errors import IncompleteDeletionError, LostValueError, TooLargeError, TrimmedError
 from statehouse.integrations._base.batching import batches, to_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import erase_values
@@ -27,6 +37,7 @@ from statehouse.integrations.langgraph._format.chunks import split
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
     CHECKPOINTS,
+    DETACHED,
     NEWEST,
     THREAD_KEYS,
     TRANSCRIPTS,
@@ -35,53 +46,179 @@ from statehouse.integrations.langgraph._format.layout import (
     Serialized,
 )
 from statehouse.integrations.langgraph._saver import transcripts, writer
+from statehouse.integrations.langgraph._saver.copies import (
+    Copy,
+    examine,
+    live_copies,
+    warn_of_copies,
+)
 from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
-from statehouse.integrations.langgraph._saver.retagging import retag
+from statehouse.integrations.langgraph._saver.retagging import (
+    hand_down_users,
+    retag,
+    store_attributes_again,
+)
 from statehouse.integrations.langgraph._saver.writer import GraphState
 from statehouse.limits import UPLOAD_BYTES_MAX
 from statehouse.models.attributes import ATTRIBUTES_KEY
+from statehouse.models.retention import ErasureStatus
 
 Begin = Callable[..., AsyncTransaction]
 
 _METADATA: Final[dict[str, Any]] = {"actor": "langgraph", "reason": AFTER_REWRITE}
 
 
-async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
-    """Return the agents that descend from a thread or from a deleted one with its id."""
+async def erase_thread(
+    client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, deleted_at: int
+) -> set[str]:
+    """Erase the saver's keys in a deleted thread. A conversation that has begun since stays.
+
+    Returns the thread's copies, for `warn_of_copies`.
+
+    Raises:
+        IncompleteDeletionError: A copy could not be detached.
+    """
+    outcome = f"thread {thread!r} was deleted"
+
+    async def attempt() -> set[str]:
+        since = await _now(client, thread)
+        with _explaining_failure(outcome):
+            copies = await _detach_copies(client, codec, begin, thread)
+            await hand_down_users(client, partial(_begin_rewrite, begin, client), thread, copies)
+            has_begun_again = bool(await client.list_keys(thread, prefix=CHECKPOINTS, limit=1))
+            # The next conversation may be a copy too, and the erasure hides what that inherits.
+            successor = await examine(client, thread, original=None) if has_begun_again else None
+            if successor and not successor.is_detached:
+                await _detach(client, codec, begin, successor)
+        # An earlier backup lacks what the copies have stored, which this reason tells a restore.
+        metadata = _METADATA | {"reason": AFTER_REWRITE if copies else THREAD_DELETED}
+        # Always erasing with `before` would be simpler. But such an erasure does not stop a run of
+        # the ended conversation from storing memories; see `_base/fence.py`.
+        before = deleted_at + 1 if has_begun_again else 0
+        with suppress(NotFoundError):
+            erased = await _erase_unless_changed(client, thread, before, since, metadata)
+            before = before or erased.commit_ts
+            await erase_values(client, thread, keys=[ATTRIBUTES_KEY], before=before, **metadata)
+        return copies
+
     try:
-        preview = await client.erase(thread, everything=True, forks=True, remove=True, dry_run=True)
-    except NotFoundError:
-        return set()
-    copies = {fork.agent for fork in preview.forks}
-    copies |= {copy.agent for copy in preview.remaining if copy.relation == "fork"}
-    # The dry run omits a copy that has no writes and reuses the name of an unrelated agent.
-    return copies | {fork.agent_id for fork in (await client.lineage(thread)).forks}
-
-
-async def live_copy_of(client: AsyncStatehouse, thread: str) -> str | None:
-    """Return a copy of a thread that still reads its history, or None if there is none."""
-    for copy in sorted(await copies_of(client, thread)):
-        if await client.list_keys(copy, prefix=CHECKPOINTS, limit=1):
-            return copy
-    return None
-
-
-async def check_no_copies(client: AsyncStatehouse, thread: str) -> None:
-    """Reject a thread with live copies, which still read the history that would be erased."""
-    if copy := await live_copy_of(client, thread):
-        raise InvalidRequestError(
-            f"thread {copy!r} is a copy of {thread!r} and would lose its checkpoints, so"
-            f" nothing of {thread!r} was deleted. Delete the copy first, or delete the whole"
-            " thread, which also erases its copies"
-        )
+        return await retry_conflicts(client, attempt)
+    except ConflictError as error:
+        raise _unfinished(outcome, "it or its copies kept changing") from error
 
 
 async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str) -> None:
-    """Erase every value of the saver that no live checkpoint of the thread needs."""
-    start = (await client.get_state(thread, NEWEST)).served_at
-    begin = partial(begin, client, thread, reason=AFTER_REWRITE)
-    retagged_at = await retag(client, codec, begin, thread, before_erasure=True)
+    """Erase every value of the saver that no live checkpoint of the thread needs.
+
+    Raises:
+        IncompleteDeletionError: A copy could not be detached.
+    """
+    marker = await client.get_state(thread, DETACHED)
+    start, begin_own = marker.served_at, partial(_begin_rewrite, begin, client, thread)
+    retagged_at = await retag(client, codec, begin_own, thread, before_erasure=True)
+    await _rewrite(client, codec, begin_own, thread, start)
+    if marker.exists:  # The thread is itself a copy, and must not be detached again.
+        await _mark_detached(begin_own, thread, start)
+
+    async def attempt() -> set[str]:
+        since = await _now(client, thread)
+        with _explaining_failure(f"the checkpoints of thread {thread!r} were deleted"):
+            copies = await _detach_copies(client, codec, begin, thread)
+        with suppress(NotFoundError):
+            await _erase_unless_changed(client, thread, start, since, _METADATA)
+        return copies
+
+    copies = await retry_conflicts(client, attempt)
+    await erase_values(client, thread, keys=[ATTRIBUTES_KEY], before=retagged_at, **_METADATA)
+    warn_of_copies(thread, copies)
+
+
+async def _now(client: AsyncStatehouse, thread: str) -> int:
+    return (await client.get_state(thread, NEWEST)).served_at
+
+
+async def _erase_unless_changed(
+    client: AsyncStatehouse, thread: str, before: int, since: int, metadata: dict[str, Any]
+) -> ErasureStatus:
+    """Erase the saver's keys. Raises ConflictError if the thread was written or copied since."""
+    return await client.erase(
+        thread, prefix=THREAD_KEYS, before=before, if_unchanged_since=since, timeout=0, **metadata
+    )
+
+
+# -- Detaching copies
+
+
+async def _detach_copies(
+    client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str
+) -> set[str]:
+    """Make each copy of a thread store what it inherits, and return the copies.
+
+    Raises:
+        ConflictError: A copy was made or replaced meanwhile, and is not detached yet.
+    """
+    copies = await live_copies(client, thread)
+    attached = [copy for copy in copies if not copy.is_detached]
+    for copy in attached:
+        await _detach(client, codec, begin, copy)
+    if attached:
+        # Until its last commit, a copy can pass on what it has inherited to a copy of its own.
+        copies = await live_copies(client, thread)
+        if not all(copy.is_detached for copy in copies):
+            raise ConflictError(f"thread {thread!r} has a new copy")
+    return {copy.thread for copy in copies}
+
+
+async def _detach(client: AsyncStatehouse, codec: Codec, begin: Begin, copy: Copy) -> None:
+    begin_own = partial(_begin_rewrite, begin, client, copy.thread)
+    try:
+        await store_attributes_again(client, begin_own, copy.thread)
+        await _rewrite(client, codec, begin_own, copy.thread, copy.examined_at)
+        await _mark_detached(begin_own, copy.thread, copy.examined_at)
+    except StatehouseError as error:
+        raise IncompleteDeletionError(
+            f"its copy {copy.thread!r} could not store the values that it inherits ({error})"
+        ) from error
+
+
+async def _mark_detached(begin: Begin, thread: str, start: int) -> None:
+    """Record that a rewrite is complete, unless the thread was removed since its `start`."""
+    tx = begin()
+    tx.write(thread, DETACHED, True, if_unchanged_since=start)
+    with suppress(ConflictError):  # Or another erasure has recorded it already.
+        await tx.commit()
+
+
+@contextmanager
+def _explaining_failure(outcome: str) -> Iterator[None]:
+    """Add to an error of the detaching what the call had done by then, which is `outcome`."""
+    try:
+        yield
+    except ConflictError:
+        raise  # The caller tries again.
+    except StatehouseError as error:
+        raise _unfinished(outcome, str(error)) from error.__cause__ or error
+
+
+def _unfinished(outcome: str, problem: str) -> IncompleteDeletionError:
+    return IncompleteDeletionError(
+        f"{outcome}, but nothing was erased: {problem}. Its copies are intact. Once the cause is"
+        " gone, repeat the call to finish the erasure"
+    )
+
+
+# -- Rewriting a thread
+
+
+def _begin_rewrite(begin: Begin, client: AsyncStatehouse, thread: str) -> AsyncTransaction:
+    return begin(client, thread, reason=AFTER_REWRITE)
+
+
+async def _rewrite(
+    client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
+) -> None:
+    """Write a thread's checkpoints again, so that they need no value from before `start`."""
     # A writer that finds the `NEWEST` key deleted no longer trusts the chunks that it knows.
     for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
         tx = begin()
@@ -90,28 +227,6 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
         await tx.commit()
     await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
     await _rewrite_steps(client, codec, begin, thread, start)
-    await retry_conflicts(client, partial(_erase_unless_copied, client, thread, start))
-    await erase_values(client, thread, keys=[ATTRIBUTES_KEY], before=retagged_at, **_METADATA)
-
-
-async def _erase_unless_copied(client: AsyncStatehouse, thread: str, before: int) -> None:
-    """Erase the values from before the rewrite. A copy that was made during it still needs them."""
-    since = (await client.get_state(thread, NEWEST)).served_at
-    if copy := await live_copy_of(client, thread):
-        raise InvalidRequestError(
-            f"the checkpoints of thread {thread!r} were deleted, but not erased from its history,"
-            f" because it was copied to {copy!r} meanwhile. Both threads are intact. To erase"
-            " them, delete the copy and repeat this call"
-        )
-    with suppress(NotFoundError):
-        await client.erase(
-            thread,
-            prefix=THREAD_KEYS,
-            before=before,
-            if_unchanged_since=since,
-            timeout=0,
-            **_METADATA,
-        )
 
 
 async def _rewrite_rows(

@@ -1,6 +1,8 @@
-"""Rebuilds a thread's attributes from its checkpoints, after some of those were deleted."""
+"""Rebuilds a thread's attributes from its checkpoints, or writes them again before an erasure."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
@@ -71,10 +73,7 @@ async def retag(
             new, sort_key = await _attributes(source, codec, records, attributes, keep_users)
             if before_erasure and not first_commit_ts:
                 uncopied[:] = await _past_users(client, thread, new)
-            # The same commit replaces these versions.
-            for name, users in uncopied[:_COPIES_PER_COMMIT]:
-                tx.set_attributes(thread, {FRAMEWORK: NAME, USER_ATTRIBUTE: name, name: users})
-                tx.set_attributes(thread, {FRAMEWORK: []})
+            _add_to_history(tx, thread, uncopied[:_COPIES_PER_COMMIT])
             tx.set_attributes(thread, new, sort_key=sort_key)
         elif NAME in attributes.get(FRAMEWORK, ()):
             tx.set_attributes(thread, {FRAMEWORK: []})
@@ -87,6 +86,74 @@ async def retag(
     while uncopied := uncopied[_COPIES_PER_COMMIT:]:
         await retry_conflicts(client, attempt)
     return first_commit_ts
+
+
+async def store_attributes_again(
+    client: AsyncStatehouse, begin: Callable[[], AsyncTransaction], thread: str
+) -> None:
+    """Write a copy's attributes and past users, so that it needs no version that it inherits."""
+    past_users = await _past_users(client, thread, await client.get_attributes(thread))
+    await _store_again(client, begin, thread, past_users)
+
+
+async def hand_down_users(
+    client: AsyncStatehouse,
+    begin: Callable[[str], AsyncTransaction],
+    thread: str,
+    copies: Collection[str],
+) -> None:
+    """Add a thread's users to the history of those of its copies that have never had a user.
+
+    If Ada identifies herself after her thread was copied, `forget` finds the copy only through
+    that thread. It could no longer do so once the thread's attributes are erased.
+    """
+    users = None
+    for copy in sorted(copies):
+        attributes = await client.get_attributes(copy)
+        if any(attributes.get(name) for name in user_attributes(attributes)):
+            continue
+        if users is None:
+            users = await _past_users(client, thread, {})
+        if users and not await _past_users(client, copy, {}):
+            await _store_again(client, partial(begin, copy), copy, users)
+
+
+async def _store_again(
+    client: AsyncStatehouse,
+    begin: Callable[[], AsyncTransaction],
+    thread: str,
+    past_users: list[_Copy],
+) -> None:
+    """Write a thread's attributes as they are, and add these users to its history."""
+
+    async def attempt(users: list[_Copy]) -> None:
+        tx = begin()
+        # As in `retag`, a step that changes the attributes conflicts with these reads.
+        records, _ = await tx.read(Scan(thread, CHECKPOINTS), Get(thread, STOPPED))
+        if not records:
+            tx.abort()
+            return
+        attributes = await client.get_attributes(thread)
+        times = [time_of_id(GraphKeys.of_checkpoint(thread, row.key)[1]) for row in records]
+        _add_to_history(tx, thread, users)
+        tx.set_attributes(thread, attributes, sort_key=_last_activity(times))
+        await tx.commit()
+
+    for start in range(0, max(len(past_users), 1), _COPIES_PER_COMMIT):
+        batch = past_users[start : start + _COPIES_PER_COMMIT]
+        await retry_conflicts(client, partial(attempt, batch))
+
+
+def _add_to_history(tx: AsyncTransaction, thread: str, past_users: list[_Copy]) -> None:
+    """Write versions of the attributes with these users, for the same commit to replace."""
+    for name, users in past_users:
+        tx.set_attributes(thread, {FRAMEWORK: NAME, USER_ATTRIBUTE: name, name: users})
+        tx.set_attributes(thread, {FRAMEWORK: []})
+
+
+def _last_activity(times: list[datetime | None]) -> int | None:
+    """Return the sort key of a thread whose checkpoints have these times."""
+    return max(map(sort_key_of, filter(None, times)), default=None)
 
 
 async def _past_users(
@@ -127,7 +194,6 @@ async def _attributes(
     own = {FRAMEWORK: [NAME]} | ({} if all(times) else {UNORDERED: ["true"]})
     if status := await summary.status(source):
         own[STATUS] = [status]
-    sort_key = max(map(sort_key_of, filter(None, times)), default=None)
     if RECORDED_REQUESTS in attributes:  # Deleted records are still in the history.
         own[RECORDED_REQUESTS] = [RECORDED]
     # Users that came from the state are not in the checkpoints' metadata, so they always stay.
@@ -141,4 +207,4 @@ async def _attributes(
     # The writer may have had another setting for the names of the user.
     if declared := [*attributes.get(USER_ATTRIBUTE, ()), *labels.get(USER_ATTRIBUTE, ())]:
         labels[USER_ATTRIBUTE] = declared
-    return own | labels, sort_key
+    return own | labels, _last_activity(times)

@@ -15,7 +15,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial, wraps
 from os import PathLike
@@ -49,11 +49,10 @@ from statehouse import (
 from statehouse._bridge import location_of, run_blocking
 from statehouse._values.cache import Cache
 from statehouse.conversations._decoding.tagging import Labels
-from statehouse.errors import AgentNotFoundError, LostValueError
+from statehouse.errors import LostValueError
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted
 from statehouse.integrations.langgraph._format.layout import (
-    CHECKPOINTS,
     ERROR,
     RUN_TAGS,
     STOPPED,
@@ -78,6 +77,7 @@ from statehouse.integrations.langgraph._runtime.fences import (
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs
 from statehouse.integrations.langgraph._saver import (
     checkpoint_ids,
+    copies,
     deletion,
     reasons,
     transcripts,
@@ -96,6 +96,7 @@ from statehouse.integrations.langgraph._saver.cache import (
 )
 from statehouse.integrations.langgraph._saver.claims import ThreadClaim
 from statehouse.integrations.langgraph._saver.deltas import delta_history
+from statehouse.integrations.langgraph._saver.erasure import erase_thread
 from statehouse.integrations.langgraph._saver.group_commit import (
     CheckpointCommit,
     GroupCommit,
@@ -157,7 +158,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         head_file: Save the latest commit in this file, and reject a cluster that was rolled back
             to before it. It does not detect other changes to the history.
         erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
-            history what they delete. Erasing a thread also erases its copies.
+            history what they delete. A thread's copies keep their data.
         cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Threads
             under 1 MiB share a quarter of it. Every load is still checked with the cluster. 0 turns
             the cache off.
@@ -618,16 +619,12 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await self._delete_threads(client, [thread_id])
 
     async def _delete_threads(self, client: AsyncStatehouse, thread_ids: Sequence[str]) -> None:
-        remaining_copies: dict[str, list[str]] = {}
-        for thread in map(thread_agent, thread_ids):
+        threads = [thread_agent(thread_id) for thread_id in thread_ids]
+        for thread in threads:
             deleted_at = await self._delete_one_thread(client, thread)
             if self._erase_on_delete:
-                # This thread may be a copy that an earlier one has left.
-                for copies in remaining_copies.values():
-                    if thread in copies:
-                        copies.remove(thread)
-                remaining_copies[thread] = await deletion.erase_thread(client, thread, deleted_at)
-        deletion.check_copies_erased(remaining_copies)
+                kept = await erase_thread(client, self._codec, self._begin, thread, deleted_at)
+                copies.warn_of_copies(thread, kept.difference(threads))
 
     async def _delete_one_thread(self, client: AsyncStatehouse, thread: str) -> int:
         """Delete a thread without erasing it, and return the commit_ts of its end."""
@@ -647,10 +644,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await deletion.delete_for_runs(client, self._codec, self._begin, run_ids, erase)
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
-        source, target = thread_agent(source_id), thread_agent(target_id)
-        if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
-            with suppress(AgentNotFoundError):  # It was deleted meanwhile.
-                await client.fork(source, target, actor="langgraph")
+        await copies.copy_thread(client, thread_agent(source_id), thread_agent(target_id))
 
     async def _prune(
         self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
@@ -800,6 +794,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             thread_id: The thread.
 
         Raises:
+            IncompleteDeletionError: With `erase_on_delete`, a copy of the thread could not store
+                what it inherits, so nothing was erased. Repeat the call.
             StaleOwnerError: Another client has claimed the thread.
         """
         self._clients.run(self._delete_thread, thread_id)
@@ -818,7 +814,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Raises:
             ConflictError: A thread never paused for long enough. The call is safe to repeat.
             InvalidRequestError: A thread would go back to a checkpoint that can no longer be read,
-                as after retention. Or `erase_on_delete` is set, and an affected thread has a copy.
+                as after retention.
+            IncompleteDeletionError: As for `delete_thread`.
             TypeError: `run_ids` is a single string.
         """
         self._clients.run(self._delete_for_runs, run_ids)
@@ -850,8 +847,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Raises:
             ConflictError: A thread never paused for long enough. The call is safe to repeat.
-            InvalidRequestError: The strategy is unknown, or pruning would erase history that a
-                copy of the thread needs.
+            IncompleteDeletionError: As for `delete_thread`.
+            InvalidRequestError: The strategy is unknown.
             TypeError: `thread_ids` is a single string.
         """
         self._clients.run(self._prune, thread_ids, strategy)
