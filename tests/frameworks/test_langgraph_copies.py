@@ -2,6 +2,7 @@
 
 import logging
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from secrets import token_hex
 from uuid import uuid4
@@ -114,8 +115,10 @@ def test_a_copy_keeps_its_attributes_its_place_in_the_list_and_its_question(clie
         conversation = conversations.read(client, "copy")
         texts = [message.text for message in conversation.messages]
         interrupts = app.get_state(config_of("copy")).interrupts
-        return thread.status, thread.last_activity, texts, interrupts, client.get_attributes("copy")
+        assert thread.last_activity < deleted_at
+        return thread.status, texts, interrupts, client.get_attributes("copy")
 
+    deleted_at = datetime.now(UTC)
     before = shown()
     saver.delete_thread("t")
     assert shown() == before

@@ -475,6 +475,27 @@ describe("a thread", () => {
     expect(await saver.getTuple(THREAD)).toBeUndefined();
     expect(history.includes("my secret")).toBe(!erases);
   });
+
+  test("leaves a copy of the thread whole, even with eraseOnDelete", async () => {
+    const saver = newSaver({ eraseOnDelete: true });
+    const copy = { configurable: { thread_id: "copy" } };
+    await chat(saver).invoke({ messages: ["shared"] }, config);
+    await inPython(saver, `\n    result = db.fork("t", "copy").forked_at`);
+    await chat(saver).invoke({ messages: ["only in the copy"] }, copy);
+    await chat(saver).invoke({ messages: ["my secret"] }, config);
+    const before = await textsOf(saver, copy);
+
+    await saver.deleteThread("t");
+
+    expect(await textsOf(saver, copy)).toEqual(before);
+    await chat(saver).invoke({ messages: ["later"] }, copy);
+    const history = await inPython(
+      saver,
+      `\n    result = repr([op.value for event in db.replay() for op in event.operations])`,
+    );
+    expect(history).not.toContain("my secret");
+    expect(await textsOf(saver, copy)).toEqual(expect.arrayContaining(["shared", "later"]));
+  });
 });
 
 test("the first example in the docs stores its thread in a directory", async () => {
