@@ -11,20 +11,27 @@ Each line ends with three fields, which 0.4.0 did not write, and ignores:
 - `continued`: 0 at first. It is overwritten with 1 once the next line is durable, so a file that
   has lost its end differs from one whose last append was interrupted.
 
+A follower adds a line every minute, so a file is compacted from time to time: it is replaced with
+one in which adjacent exports are joined.
+
 See docs/design/data-lifecycle.md for the reasons.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import re
+import shutil
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 import msgspec
+from statehouse_platform import IS_POSIX
 from statehouse_platform.files import lock, sync, sync_directory
 
 from statehouse._shared.backup_format import BackupError
@@ -40,6 +47,11 @@ _OBJECT_NAME: Final = re.compile(r"(\w+)-(\d+)-(\d+)\.json")
 _LINE_END: Final = re.compile(rb',"sha256":"(?P<sha256>[0-9a-f]{64})","continued":(?P<flag>[01])\}')
 _CHECK_FIELDS: Final = frozenset({"previous", "sha256", "continued"})
 _TAIL_BYTES: Final = 4096
+_FLAG_FROM_END: Final = len(b"0}\n")
+_SPARE_LINES_MAX: Final = 1000
+"""A file is compacted if that saves more lines than this, which a follower adds in 17 hours."""
+_JOINED_ERASURES_MAX: Final = 1000
+"""A line with this many is not extended, so that reading one takes little memory."""
 
 Warn = Callable[[str], None]
 
@@ -57,15 +69,26 @@ class _Line:
     """Where the digit of `continued` is in the file."""
 
 
+class Summary(NamedTuple):
+    """The result of checking a file."""
+
+    ranges: list[ErasureExport]
+    """The commits that its lines with a checksum cover, as exports without their erasures."""
+    needs_compaction: bool
+
+
 def encode(export: ErasureExport, previous: str = "") -> bytes:
     """Return the line that holds an export, given the checksum of the line that it continues."""
+    content = b'%b%b,"previous":"%b"' % (_LINE_START, _fields_of(export), previous.encode())
+    return b'%b,"sha256":"%b","continued":0}\n' % (content, sha256(content).hexdigest().encode())
+
+
+def _fields_of(export: ErasureExport) -> bytes:
     document = msgspec.to_builtins(export)
     for erasure in document["erasures"]:
         if not erasure["login"]:
             del erasure["login"], erasure["actor"]
-    fields = msgspec.json.encode(document)[1:-1]
-    content = b'%b%b,"previous":"%b"' % (_LINE_START, fields, previous.encode())
-    return b'%b,"sha256":"%b","continued":0}\n' % (content, sha256(content).hexdigest().encode())
+    return msgspec.json.encode(document)[1:-1]
 
 
 def with_end_marker(export: ErasureExport) -> list[ErasureExport]:
@@ -88,20 +111,61 @@ def append(log: Path | ObjectPath, export: ErasureExport, warn: Warn) -> None:
             name = f"{part.cluster_id}-{part.after:012}-{part.through:012}.json"
             log.child(name).write_bytes(encode(part))
         return
-    with open(log, "r+b", opener=_open_or_create) as file:
-        lock(file.fileno(), wait=True)
-        last = _intact_last_line(file) if export.after else None
-        if last is None:
-            # Lines without a checksum do not count, so their erasures are written again with one.
-            lines = [line for line in _read_for_append(file, str(log), warn) if line.checksum]
-            export = _without_known(export, [line.export for line in lines])
-            last = lines[-1] if lines else None
-        file.seek(0, os.SEEK_END)
-        _write_durably(file, encode(export, last.checksum if last else ""))
-        if last:
-            file.seek(last.flag_offset)
-            _write_durably(file, b"1")
-    sync_directory(log.parent)
+    with _locked(log) as file:
+        _append(file, export, warn)
+    sync_directory(log.resolve().parent)
+
+
+def last_export(log: Path) -> ErasureExport | None:
+    """Return a file's last export without reading the others. None if the file needs a `check`."""
+    if not log.exists() or _replaced_path(log).exists():
+        return None
+    with _locked(log) as file:
+        line = _intact_last_line(file)
+    return line.export if line else None
+
+
+def check(log: Path, warn: Warn) -> Summary:
+    """Check a whole file, a line at a time. Raises BackupError if it is damaged, or OSError."""
+    if not log.exists():
+        return Summary([], needs_compaction=False)
+    with _locked(log) as file:
+        _finish_compaction(log, file, warn)
+        ranges, line_count, _ = _read_for_append(file, warn)
+    # Windows cannot replace a file while it is locked.
+    return Summary(ranges, IS_POSIX and line_count - len(ranges) > _SPARE_LINES_MAX)
+
+
+def compact(log: Path, export_latest: Callable[[], ErasureExport], warn: Warn) -> None:
+    """Replace a file with a shorter one. If that cannot be written, warn and keep the file.
+
+    A writer of 0.12.0 that is waiting for the lock will append to the file that was replaced. It
+    got its export before the replacement, so one from after it has the same erasures. Until that
+    is in the log, the old file stays beside it under another name, for `read` and `check`.
+
+    Args:
+        log: The file.
+        export_latest: Returns the cluster's erasures since the end of the log.
+        warn: Shows a warning.
+    """
+    path, replaced = log.resolve(), _replaced_path(log)
+    draft = path.with_name(f"{path.name}.compacting")
+    with _locked(log) as old:
+        _finish_compaction(log, old, warn)
+        try:
+            _write_compacted(old, draft, warn)
+            os.link(path, replaced)
+        except OSError as error:
+            with suppress(OSError):
+                draft.unlink()
+            warn(f"{log} is complete, but could not be compacted, and keeps growing: {error}")
+            return
+        with _locked(draft) as new:
+            sync_directory(path.parent)
+            draft.replace(path)
+            sync_directory(path.parent)
+            _append(new, export_latest(), warn)
+            replaced.unlink()
 
 
 def read(log: Location, warn: Warn) -> list[ErasureExport]:
@@ -115,7 +179,9 @@ def read(log: Location, warn: Warn) -> list[ErasureExport]:
         sources = [log.child(name) for name in _needed_objects(log.list_names())] or sources
     elif isinstance(log, Path) and log.is_dir():
         sources = [log / name for name in _needed_objects(os.listdir(log))]
-    lines = [line for source in sources for line in _parse(_bytes(source), str(source), warn)]
+    lines = _replaced_lines(log, warn) if isinstance(log, Path) else []
+    for source in sources:
+        lines += _parse(io.BytesIO(_bytes(source)), str(source), warn)
     if not lines:
         raise BackupError(f"{log} is empty; expected the output of `statehousectl erasures`")
     lines = _without_superseded(lines)
@@ -157,42 +223,93 @@ def _bytes(source: Location) -> bytes:
 
 def _without_superseded(lines: list[_Line]) -> list[_Line]:
     """Leave out the lines without a checksum whose commits are also in lines that have one."""
-    checked = [line.export for line in lines if line.checksum]
-    clusters = {line.export.cluster_id for line in lines if not line.checksum}
-    reached = {cluster_id: covered_through(checked, cluster_id, 0) for cluster_id in clusters}
-    kept = []
-    for line in lines:
-        # 0 means that the cluster has no checked line from its first commit.
-        end = reached.get(line.export.cluster_id, 0)
-        if line.checksum or not end or line.export.through > end:
-            kept.append(line)
-    return kept
+    ranges = _ranges_of(line.export for line in lines if line.checksum)
+    return [line for line in lines if line.checksum or not _is_superseded(line.export, ranges)]
 
 
-def _parse(data: bytes, name: str, warn: Warn) -> list[_Line]:
-    """Return the lines of a file or an object. Raises BackupError if one is damaged or missing."""
-    texts = data.split(b"\n")
-    lines = []
-    offset = 0
+def _is_superseded(export: ErasureExport, ranges: list[ErasureExport]) -> bool:
+    end = covered_through(ranges, export.cluster_id, 0)
+    # 0 means that the cluster has no checked line from its first commit.
+    return end > 0 and export.through <= end
+
+
+def _ranges_of(exports: Iterable[ErasureExport]) -> list[ErasureExport]:
+    """Return what some exports cover, in few exports without erasures."""
+    return list(_joined(replace(export, erasures=()) for export in exports))
+
+
+def _joined(exports: Iterable[ErasureExport]) -> Iterator[ErasureExport]:
+    """Join each export to the previous one of its cluster if it begins in that. Gaps remain."""
+    growing: dict[str, ErasureExport] = {}
+    for export in exports:
+        last = growing.get(export.cluster_id)
+        if last is not None:
+            is_adjacent = last.after <= export.after <= last.through
+            if is_adjacent and len(last.erasures) < _JOINED_ERASURES_MAX:
+                growing[export.cluster_id] = _join(last, export)
+                continue
+            yield last
+        growing[export.cluster_id] = export
+    yield from growing.values()
+
+
+def _join(first: ErasureExport, second: ErasureExport) -> ErasureExport:
+    erasures = first.erasures
+    if second.after == first.through:
+        erasures += second.erasures
+    elif second.erasures:
+        distinct = dict.fromkeys(erasures + second.erasures)
+        erasures = tuple(sorted(distinct, key=lambda erasure: erasure.commit_ts))
+    newest = max(first, second, key=lambda export: (export.through, export.exported_at))
+    return replace(newest, after=first.after, erasures=erasures)
+
+
+def _parse(file: IO[bytes], name: str, warn: Warn) -> Iterator[_Line]:
+    """Yield the lines of a file or an object.
+
+    Raises BackupError if one is damaged or missing, the latter only after the last line. Logs may
+    be joined in any order, so a line whose neighbor is not next to it takes a second pass.
+    """
+    wanted_before: dict[str, int] = {}
+    wanted_after: dict[str, int] = {}
+    last: _Line | None = None
     is_cut_off = False
-    for number, text in enumerate(texts, 1):
+    for line in _each_line(file, name):
+        if line is None:
+            is_cut_off = True
+            break
+        if last is None or line.previous != last.checksum:
+            if line.previous:
+                wanted_before.setdefault(line.previous, line.number)
+            if last is not None and last.is_continued:
+                wanted_after.setdefault(last.checksum, last.number)
+        last = line
+        yield line
+    if last is not None and last.is_continued:
+        wanted_after.setdefault(last.checksum, last.number)
+    if wanted_before or wanted_after:
+        _check_links(file, name, wanted_before, wanted_after)
+    if is_cut_off:
+        warn(f"the last line of {name} is incomplete, as after a crash, and is not used")
+
+
+def _each_line(file: IO[bytes], name: str) -> Iterator[_Line | None]:
+    """Yield each line by itself, and None for a last one whose writing was interrupted."""
+    offset = file.seek(0)
+    for number, text in enumerate(file, 1):
         try:
             if text.strip():
-                lines.append(_parse_line(text, number, offset))
+                yield _parse_line(text.removesuffix(b"\n"), number, offset)
         except _LaterFormatError as error:
             raise BackupError(
                 f"line {number} of {name} has format {error}, but this release reads "
                 f"{_FORMAT}; nothing was changed. Use the release that wrote it, or a later one"
             ) from None
         except ValueError as error:
-            is_cut_off = number == len(texts) and _is_interrupted_write(text)
-            if not is_cut_off:
+            if text.endswith(b"\n") or not _is_interrupted_write(text):
                 raise _damage_error(name, number, str(error)) from None
-        offset += len(text) + 1
-    _check_links(lines, name)
-    if is_cut_off:
-        warn(f"the last line of {name} is incomplete, as after a crash, and is not used")
-    return lines
+            yield None
+        offset += len(text)
 
 
 class _LaterFormatError(ValueError):
@@ -219,15 +336,21 @@ def _parse_line(text: bytes, number: int, offset: int) -> _Line:
     return _Line(export, number)
 
 
-def _check_links(lines: list[_Line], name: str) -> None:
-    """Raise BackupError if a line's neighbor is missing. Logs may be joined in any order."""
-    checksums = {line.checksum for line in lines}
-    continued = {line.previous for line in lines}
-    for line in lines:
-        if line.previous and line.previous not in checksums:
-            raise _damage_error(name, line.number, "the line before it is missing")
-        if line.is_continued and line.checksum not in continued:
-            raise _damage_error(name, line.number, "the line after it is missing or cut off")
+def _check_links(
+    file: IO[bytes], name: str, wanted_before: dict[str, int], wanted_after: dict[str, int]
+) -> None:
+    """Raise BackupError if a line's neighbor is nowhere in the file.
+
+    `wanted_before` has the checksums that some line must have, and `wanted_after` those that some
+    line must continue. Each comes with the number of the line that says so.
+    """
+    for line in filter(None, _each_line(file, name)):
+        wanted_before.pop(line.checksum, None)
+        wanted_after.pop(line.previous, None)
+    problems = [(number, "the line before it is missing") for number in wanted_before.values()]
+    problems += [(n, "the line after it is missing or cut off") for n in wanted_after.values()]
+    if problems:
+        raise _damage_error(name, *min(problems))
 
 
 def _damage_error(name: str, number: int, problem: str) -> BackupError:
@@ -247,44 +370,154 @@ def _open_or_create(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_CREAT, 0o600)
 
 
+@contextmanager
+def _locked(log: Path) -> Iterator[IO[bytes]]:
+    """Open or create a file, and wait for its lock."""
+    while True:
+        with open(log, "r+b", opener=_open_or_create) as file:
+            lock(file.fileno(), wait=True)
+            # A compaction may have replaced it meanwhile.
+            if log.exists() and os.path.samestat(os.fstat(file.fileno()), log.stat()):
+                yield file
+                return
+
+
+def _append(file: IO[bytes], export: ErasureExport, warn: Warn) -> None:
+    last = _intact_last_line(file) if export.after else None
+    if last is None:
+        ranges, _, last = _read_for_append(file, warn)
+        export = _without_known(export, ranges)
+    file.seek(0, os.SEEK_END)
+    _write_durably(file, encode(export, last.checksum if last else ""))
+    if last:
+        file.seek(last.flag_offset)
+        _write_durably(file, b"1")
+
+
 def _write_durably(file: IO[bytes], data: bytes) -> None:
     file.write(data)
     file.flush()
     sync(file.fileno())
 
 
-def _intact_last_line(file: IO[bytes]) -> _Line | None:
-    """Return a file's last line if it has a valid checksum, and was never continued."""
+def _last_text(file: IO[bytes]) -> tuple[int, bytes]:
+    """Return the offset and the bytes of a file's last line, with its newline if it has one."""
     size = file.seek(0, os.SEEK_END)
     tail = b""
     while len(tail) < size and b"\n" not in tail[:-1]:
         file.seek(max(0, size - 2 * len(tail) - _TAIL_BYTES))
         tail = file.read()
-    if not tail.endswith(b"\n"):
+    text = tail[tail.rfind(b"\n", 0, -1) + 1 :]
+    return size - len(text), text
+
+
+def _intact_last_line(file: IO[bytes]) -> _Line | None:
+    """Return a file's last line if it has a valid checksum, and was never continued."""
+    offset, text = _last_text(file)
+    if not text.endswith(b"\n"):
         return None
-    text = tail[:-1].rpartition(b"\n")[2]
     try:
-        line = _parse_line(text, number=0, offset=size - len(text) - 1)
+        line = _parse_line(text[:-1], number=0, offset=offset)
     except ValueError:
         return None
     return line if line.checksum and not line.is_continued else None
 
 
-def _read_for_append(file: IO[bytes], name: str, warn: Warn) -> list[_Line]:
-    """Return a file's lines, and make it end with a complete one."""
-    file.seek(0)
-    data = file.read()
-    lines = _parse(data, name, warn)
-    tail = data.rpartition(b"\n")[2]
-    lacks_only_newline = bool(lines) and lines[-1].number > data.count(b"\n")
-    if lacks_only_newline:
-        file.write(b"\n")
-    elif tail:
-        file.truncate(len(data) - len(tail))
-    return lines
+def _read_for_append(file: IO[bytes], warn: Warn) -> tuple[list[ErasureExport], int, _Line | None]:
+    """Check a file, and make it end with a complete line.
+
+    Returns the ranges that its lines cover, their number, and the last one. Lines without a
+    checksum do not count, so that their erasures are written again with one.
+    """
+    line_count, last = 0, None
+
+    def exports() -> Iterator[ErasureExport]:
+        nonlocal line_count, last
+        for line in _parse(file, file.name, warn):
+            if line.checksum:
+                line_count, last = line_count + 1, line
+                yield line.export
+
+    ranges = _ranges_of(exports())
+    offset, text = _last_text(file)
+    if text and not text.endswith(b"\n"):
+        try:
+            _parse_line(text, number=0, offset=offset)
+        except ValueError:
+            file.truncate(offset)
+        else:
+            file.write(b"\n")
+    return ranges, line_count, last
 
 
 def _without_known(export: ErasureExport, known: list[ErasureExport]) -> ErasureExport:
     after = min(covered_through(known, export.cluster_id, export.after), export.through)
     erasures = tuple(erasure for erasure in export.erasures if erasure.commit_ts > after)
     return replace(export, after=after, erasures=erasures)
+
+
+def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
+    """Write a file's exports to a new one, joined and durably. Raises BackupError or OSError."""
+    draft.unlink(missing_ok=True)
+    unchecked: list[ErasureExport] = []
+    ranges = []
+
+    def checked_exports() -> Iterator[ErasureExport]:
+        for line in _parse(old, old.name, warn):
+            if line.checksum:
+                yield line.export
+            else:
+                unchecked.append(line.export)
+
+    with open(draft, "xb", opener=_open_or_create) as new:
+        # If root runs the command by hand, the follower must still be able to open the file.
+        wanted, actual = os.fstat(old.fileno()), os.fstat(new.fileno())
+        if (wanted.st_uid, wanted.st_gid) != (actual.st_uid, actual.st_gid):
+            os.fchown(new.fileno(), wanted.st_uid, wanted.st_gid)
+        shutil.copystat(old.name, draft)
+        previous = ""
+        for export in _joined(checked_exports()):
+            if previous:
+                new.seek(-_FLAG_FROM_END, os.SEEK_END)
+                new.write(b"1}\n")
+            text = encode(export, previous)
+            new.write(text)
+            previous = sha256(text[: text.rindex(b',"sha256":')]).hexdigest()
+            ranges.append(replace(export, erasures=()))
+        for export in unchecked:
+            # They get no checksum now, because that would vouch for what nothing has checked.
+            if not _is_superseded(export, ranges):
+                new.write(b"%b%b}\n" % (_LINE_START, _fields_of(export)))
+        _write_durably(new, b"")
+
+
+def _replaced_path(log: Path) -> Path:
+    """Return the name that a file has while a compaction replaces it."""
+    return Path(f"{log.resolve()}.replaced")
+
+
+def _replaced_lines(log: Path, warn: Warn) -> list[_Line]:
+    """Return the lines of the file that an unfinished compaction has left beside a log, if any."""
+    try:
+        with _replaced_path(log).open("rb") as file:
+            return list(_parse(file, file.name, warn))
+    except FileNotFoundError:
+        return []
+
+
+def _finish_compaction(log: Path, file: IO[bytes], warn: Warn) -> None:
+    """If a compaction was interrupted, add what only the replaced file has, and delete that."""
+    replaced = _replaced_path(log)
+    if not replaced.exists():
+        return
+    if not replaced.samefile(log):
+        ranges, _, _ = _read_for_append(file, warn)
+        with _locked(replaced) as old:
+            for line in _parse(old, old.name, warn):
+                export = line.export
+                reached = covered_through(ranges, export.cluster_id, export.after)
+                if line.checksum and reached < export.through:
+                    _append(file, export, warn)
+        # The compaction may not have made its renaming durable.
+        sync_directory(replaced.parent)
+    replaced.unlink()

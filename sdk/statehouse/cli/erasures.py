@@ -1,7 +1,9 @@
 """The `erasures` command: copies the cluster's erasures to the log that a restore repeats."""
 
+import math
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -14,11 +16,13 @@ from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
-from statehouse.errors import StatehouseError, UnavailableError
+from statehouse.errors import PointOutOfRangeError, StatehouseError, UnavailableError
 
 _POLL_S: Final = 1.0
 _HEARTBEAT_S: Final = 60.0
 """How often a follower records that nothing was erased, so that a restore knows how far it got."""
+_CHECK_INTERVAL_S: Final = 24 * 3600.0
+"""How often a follower checks and compacts its file, in case no scheduled backup does."""
 
 Log = Path | ObjectPath | None
 """None is standard output."""
@@ -27,11 +31,18 @@ Log = Path | ObjectPath | None
 @command(namespaced=False)
 @click.argument("target", metavar="[LOG]", default="-")
 @click.option("--follow", is_flag=True, help="Keep running, and add each new erasure.")
-def erasures(settings: Settings, target: str, follow: bool) -> None:
+@click.option(
+    "--incremental",
+    is_flag=True,
+    help="Continue a file from its last line, without checking or compacting the others.",
+)
+def erasures(settings: Settings, target: str, follow: bool, incremental: bool) -> None:
     """Export all erasures, for `statehoused restore --erased`.
 
     LOG is a file to append to, or an s3://, gs:// or az:// URL to write objects under. It defaults
     to stdout. The export covers all namespaces, and has names, logins and reasons but no values.
+
+    A file is checked, gets the erasures that it lacks, and is compacted if it has grown long.
 
     The command is safe to repeat, and to run twice at once. With --follow, it waits out failures of
     the cluster and of the object store, and exits if the cluster is replaced by a restore. It
@@ -41,33 +52,95 @@ def erasures(settings: Settings, target: str, follow: bool) -> None:
     if isinstance(log, Pipe):
         raise click.UsageError(f"{target} is a pipe; omit it and redirect standard output")
     try:
-        export = settings.client.cluster.export_erasures()
-        _write(log, export)
-        if log is not None:
-            _show(settings, log, export)
+        through = _export(settings, log, incremental=incremental)
         if follow:
-            _follow(settings, log, export.through)
+            _follow(settings, log, through)
     except BackupError as error:
         raise click.ClickException(str(error)) from None
 
 
+def _export(settings: Settings, log: Log, *, incremental: bool) -> int:
+    """Bring a log up to date, and return only its last commit, so that the export is freed."""
+    if isinstance(log, Path):
+        export = _update_file(settings, log, incremental=incremental)
+    else:
+        export = settings.client.cluster.export_erasures()
+        _write(log, export)
+    if log is not None:
+        _show(settings, log, export)
+    return export.through
+
+
+def _update_file(settings: Settings, log: Path, *, incremental: bool) -> ErasureExport:
+    """Add the erasures that a file lacks, and return them."""
+    last = erasure_log.last_export(log) if incremental else None
+    if last and (export := _export_after(settings, last.cluster_id, last.through)):
+        _write(log, export)
+        return export
+    ranges, needs_compaction = erasure_log.check(log, _warn)
+    export = _export_missing(settings, ranges)
+    _write(log, export)
+    if needs_compaction:
+        export_latest = partial(settings.client.cluster.export_erasures, after=export.through)
+        erasure_log.compact(log, export_latest, _warn)
+    return export
+
+
+def _export_missing(settings: Settings, ranges: list[ErasureExport]) -> ErasureExport:
+    """Export the erasures from the first commit on that the ranges do not cover."""
+    if ranges:
+        # Only an export tells which cluster this is. Usually it is the one that was restored last.
+        cluster_id = max(ranges, key=lambda export: export.epoch).cluster_id
+        after = erasure_log.covered_through(ranges, cluster_id, 0)
+        if export := _export_after(settings, cluster_id, after):
+            return export
+    return settings.client.cluster.export_erasures()
+
+
+def _export_after(settings: Settings, cluster_id: str, after: int) -> ErasureExport | None:
+    """Export the erasures after a commit of a cluster. None if the client reaches another one."""
+    try:
+        export = settings.client.cluster.export_erasures(after=after)
+    except PointOutOfRangeError:
+        return None
+    return export if export.cluster_id == cluster_id else None
+
+
 def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
     written_at_s, last_error = time.monotonic(), ""
+    check_at_s = written_at_s + _CHECK_INTERVAL_S
     report_error = _report(settings, last_error="")
     while True:
         time.sleep(_POLL_S)
         try:
             export = settings.client.cluster.export_erasures(after=after)
             if export.erasures or last_error or time.monotonic() > written_at_s + _HEARTBEAT_S:
+                if isinstance(log, Path) and not log.exists():
+                    check_at_s = -math.inf  # It was moved away, so the new file lacks the past.
                 _write(log, export)
                 if log is not None and (export.erasures or last_error):
                     _show(settings, log, export)
                 after, written_at_s, last_error = export.through, time.monotonic(), ""
                 report_error = _report(settings, report_error)
+                if isinstance(log, Path) and written_at_s > check_at_s:
+                    _check_while_following(settings, log)
+                    check_at_s = written_at_s + _CHECK_INTERVAL_S
         except (UnavailableError, ObjectStoreError) as error:
             if str(error) != last_error:
                 last_error = str(error)
                 output.note(f"erasures after commit {after} are not exported, retrying: {error}")
+
+
+def _check_while_following(settings: Settings, log: Path) -> None:
+    try:
+        _update_file(settings, log, incremental=False)
+    except BackupError as error:
+        # A damaged file can still be read by a person, so new erasures are still worth adding.
+        _warn(str(error))
+
+
+def _warn(line: str) -> None:
+    output.note(f"Warning: {line}")
 
 
 def _report(settings: Settings, last_error: str) -> str:
@@ -88,7 +161,7 @@ def _write(log: Log, export: ErasureExport) -> None:
             sys.stdout.buffer.write(erasure_log.encode(part))
         output.sync_stdout()
     else:
-        erasure_log.append(log, export, lambda line: output.note(f"Warning: {line}"))
+        erasure_log.append(log, export, _warn)
 
 
 def _show(settings: Settings, log: Path | ObjectPath, export: ErasureExport) -> None:

@@ -1,6 +1,8 @@
 """`erasures` writes the log that `statehoused restore` repeats, and follows through failures."""
 
+import signal
 import subprocess
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -12,7 +14,9 @@ from statehouse.cli import erasures
 from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
 
+from statehouse import Statehouse
 from tests.helpers.daemon import DAEMON
+from tests.helpers.waiting import eventually
 
 HOUR_US = 60 * 60 * 1_000_000
 
@@ -135,3 +139,136 @@ def test_follower_goes_on_if_it_cannot_report(ctl, client, fail, tmp_path, monke
     fail(type(client.cluster), "record_erasure_export", StatehouseError("needs upgrading"))
     assert ctl("erasures", "--follow", log).err.count("needs upgrading") == 1
     assert logged_commits(log)[-1:] == commits
+
+
+@pytest.fixture
+def exported(client, monkeypatch):
+    """The commits of the erasures that the cluster has sent."""
+    commits, export_erasures = [], type(client.cluster).export_erasures
+
+    def counted(cluster, **options):
+        export = export_erasures(cluster, **options)
+        commits.extend(erasure.commit_ts for erasure in export.erasures)
+        return export
+
+    monkeypatch.setattr(type(client.cluster), "export_erasures", counted)
+    return commits
+
+
+def test_an_incremental_run_reads_one_line_and_exports_only_new_erasures(
+    ctl, client, exported, tmp_path
+):
+    log = tmp_path / "log"
+    erase(client, "damaged")
+    for _ in range(2):
+        assert ctl("erasures", "--incremental", log).code == 0
+    log.write_text(log.read_text().replace("damaged", "dbmaged"))
+    exported.clear()
+    new = erase(client, "new")
+    assert ctl("erasures", "--incremental", log).code == 0
+    assert exported == [new]
+    assert "line 1: it does not match its checksum" in ctl("erasures", log).err
+
+
+def test_a_full_run_fills_a_gap_and_exports_nothing_from_before_it(ctl, client, exported, tmp_path):
+    log = tmp_path / "log"
+    erase(client, "early")
+    assert ctl("erasures", log).code == 0
+    missed = erase(client, "missed")
+    erasure_log.append(log, client.cluster.export_erasures(after=missed), pytest.fail)
+    exported.clear()
+    assert ctl("erasures", log).code == 0
+    assert exported == [missed] == logged_commits(log)[-1:]
+
+
+@pytest.mark.parametrize("through", [1, 10**9])
+@pytest.mark.parametrize("options", [[], ["--incremental"]])
+def test_a_restored_cluster_is_exported_from_its_first_commit(
+    ctl, client, tmp_path, through, options
+):
+    log, commit = tmp_path / "log", erase(client, "a")
+    export = client.cluster.export_erasures()
+    earlier = replace(export, cluster_id="earlier", through=through, erasures=())
+    erasure_log.append(log, earlier, pytest.fail)
+    assert ctl("erasures", *options, log).code == 0
+    exports = erasure_log.read(log, pytest.fail)
+    assert erasure_log.covered_through(exports, export.cluster_id, 0) >= commit
+    assert commit in logged_commits(log)
+
+
+@pytest.mark.linux
+def test_a_follower_alone_keeps_its_file_short_and_complete(ctl, client, tmp_path, monkeypatch):
+    log, commits, now_s = tmp_path / "log", [erase(client, "first")], 0
+
+    def hours():
+        nonlocal now_s
+        for hour in range(60):
+            now_s += 3600
+            if hour == 1:
+                log.unlink()
+            if hour == 3:
+                assert commits[0] in logged_commits(log)
+            if hour % 20 == 0:
+                commits.append(erase(client, f"hour {hour}"))
+            yield
+        raise KeyboardInterrupt
+
+    steps = hours()
+    clock = SimpleNamespace(monotonic=lambda: now_s, sleep=lambda _: next(steps))
+    monkeypatch.setattr(erasures, "time", clock)
+    monkeypatch.setattr(erasure_log, "_SPARE_LINES_MAX", 10)
+    ctl("erasures", "--follow", log)
+    assert now_s == 60 * 3600
+    assert len(log.read_text().splitlines()) < 30
+    assert set(commits) <= set(logged_commits(log))
+
+
+KILLED_COMPACTION = """
+import os, runpy, signal, sys
+from statehouse._shared import erasure_log
+steps = int(sys.argv.pop(1))
+sync_directory, compact = erasure_log.sync_directory, erasure_log.compact
+
+def step(directory):
+    global steps
+    steps -= 1
+    if not steps:
+        os.kill(os.getpid(), signal.SIGKILL)
+    sync_directory(directory)
+
+def killed_compact(*arguments):
+    erasure_log.sync_directory = step
+    compact(*arguments)
+
+erasure_log.compact, erasure_log._SPARE_LINES_MAX = killed_compact, -1
+runpy.run_module("statehouse.cli", run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_no_erased_value_is_restored_after_killed_compactions(ctl, client, tmp_path):
+    log, agents = tmp_path / "log", [f"customer-{number}" for number in range(6)]
+    for agent in (*agents, "bystander"):
+        client.put(agent, "message", "private")
+    assert ctl("backup", tmp_path / "backup").code == 0
+    follow = [sys.executable, "-m", "statehouse.cli", "erasures", "--follow", log]
+    with subprocess.Popen(follow, stdout=subprocess.DEVNULL) as follower:
+        try:
+            eventually(log.exists)
+            # Killed before the renaming, not killed, and killed after the renaming.
+            for steps, before, after in zip((1, 9, 2), agents[::2], agents[1::2], strict=True):
+                erase(client, before)
+                command = [sys.executable, "-c", KILLED_COMPACTION, str(steps), "erasures", log]
+                status = subprocess.run(command, check=False, timeout=120).returncode
+                assert status == (0 if steps == 9 else -signal.SIGKILL)
+                erase(client, after)
+                eventually(lambda after=after: after in log.read_text())
+        finally:
+            follower.kill()
+    data = tmp_path / "data"
+    restore = [*DAEMON, "restore", tmp_path / "backup", "--erased", log, "--data", data]
+    subprocess.run(restore, check=True, capture_output=True, timeout=120)
+    with Statehouse(str(data), namespace=client.namespace) as restored:
+        assert restored.get("bystander", "message") == "private"
+        assert [restored.get(agent, "message") for agent in agents] == [None] * 6

@@ -1,6 +1,12 @@
 """The erasure log survives crashes and repeated exports, and rejects what is not a log."""
 
+import errno
+import io
+import os
+import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import msgspec
@@ -10,6 +16,7 @@ from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._shared.object_store import ObjectPath
+from statehouse_platform import IS_POSIX
 
 NOW = datetime(2031, 5, 1, tzinfo=UTC)
 
@@ -120,7 +127,7 @@ def test_no_flipped_bit_changes_what_is_read(tmp_path):
         damaged = bytearray(data)
         damaged[bit // 8] ^= 1 << bit % 8
         try:
-            lines = erasure_log._parse(bytes(damaged), "log", pytest.fail)
+            lines = list(erasure_log._parse(io.BytesIO(damaged), "log", pytest.fail))
         except BackupError:
             continue
         assert [line.export for line in lines] == exports
@@ -201,3 +208,164 @@ def test_0_4_0_can_read_a_line():
     line = erasure_log.encode(export(0, 3, 2), previous="0" * 64)
     assert line.startswith(b'{"kind":"statehouse erasures","format":1,')
     assert msgspec.json.decode(line, type=ErasureExport) == export(0, 3, 2)
+
+
+# -- Compaction
+
+needs_posix = pytest.mark.skipif(not IS_POSIX, reason="Windows cannot replace a locked file")
+
+
+def minutes(count, *, erased=()):
+    """Return what a follower writes if there is one commit a minute."""
+    return [export(at - 1, at, *([at] if at in erased else [])) for at in range(1, count + 1)]
+
+
+def erased_commits(log):
+    exports = erasure_log.read(log, lambda _: None)
+    return {erasure.commit_ts for each in exports for erasure in each.erasures}
+
+
+def names(directory):
+    return [path.name for path in directory.iterdir()]
+
+
+@needs_posix
+def test_compaction_keeps_erasures_gaps_and_clusters_and_links_its_lines(tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure_log, "_SPARE_LINES_MAX", 5)
+    monkeypatch.setattr(erasure_log, "_JOINED_ERASURES_MAX", 2)
+    log, other = tmp_path / "log", export(0, 4, 3, cluster_id="b")
+    first, second, *rest = minutes(9, erased=(2, 4, 6))
+    written(log, first, second, other, export(1, 2, 2), *rest, export(11, 12, 12))
+    assert erasure_log.check(log, pytest.fail).needs_compaction
+    erasure_log.compact(log, lambda: export(12, 13), pytest.fail)
+    expected = [export(0, 4, 2, 4), export(4, 9, 6), export(11, 12, 12), other, export(12, 13)]
+    assert erasure_log.read(log, pytest.fail) == expected
+    assert not erasure_log.check(log, pytest.fail).needs_compaction
+    assert names(tmp_path) == ["log"]
+    lines = log.read_bytes().splitlines(keepends=True)
+    for missing in range(len(lines)):
+        log.write_bytes(b"".join(lines[:missing] + lines[missing + 1 :]))
+        with pytest.raises(BackupError, match="it is missing"):
+            erasure_log.check(log, pytest.fail)
+
+
+@needs_posix
+def test_compaction_gives_no_checksum_to_a_line_of_0_4_0(tmp_path):
+    log, warnings, other = tmp_path / "log", [], export(0, 2, 1, cluster_id="b")
+    log.write_bytes(line_of_0_4_0(other) + line_of_0_4_0(export(0, 3, 1)))
+    written(log, *minutes(3, erased=[2]))
+    erasure_log.compact(log, lambda: export(3, 4), pytest.fail)
+    assert erasure_log.read(log, warnings.append) == [export(0, 3, 2), other, export(3, 4)]
+    assert "1 line(s)" in warnings[0]
+
+
+@needs_posix
+def test_compaction_keeps_a_symbolic_link_and_the_files_owner_and_mode(tmp_path):
+    log, link = tmp_path / "log", tmp_path / "link"
+    written(log, *minutes(3))
+    link.symlink_to(log)
+    log.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(log, 4711, 4712)
+    before = log.stat()
+    erasure_log.compact(link, lambda: export(3, 4), pytest.fail)
+    after = log.stat()
+    assert link.is_symlink()
+    assert after.st_ino != before.st_ino
+    for name in ("st_mode", "st_uid", "st_gid"):
+        assert getattr(after, name) == getattr(before, name)
+
+
+@needs_posix
+@pytest.mark.parametrize(("module", "name"), [(erasure_log, "sync"), (os, "link")])
+def test_a_compaction_that_cannot_write_leaves_the_file(tmp_path, monkeypatch, module, name):
+    def full_disk(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    log, warnings = tmp_path / "log", []
+    data = written(log, *minutes(3, erased=[2]))
+    monkeypatch.setattr(module, name, full_disk)
+    erasure_log.compact(log, pytest.fail, warnings.append)
+    assert "No space left" in warnings[0]
+    assert (names(tmp_path), log.read_bytes()) == (["log"], data)
+
+
+class Killed(BaseException):
+    pass
+
+
+@needs_posix
+@pytest.mark.parametrize("steps", range(9))
+def test_a_writer_of_0_12_0_loses_nothing_wherever_a_compaction_ends(tmp_path, monkeypatch, steps):
+    log, remaining = tmp_path / "log", iter(range(steps))
+    written(log, *minutes(5, erased=[2]))
+
+    def unless_killed(function):
+        def step(*arguments):
+            if next(remaining, None) is None:
+                raise Killed
+            return function(*arguments)
+
+        return step
+
+    # That release opens the file, waits for the lock, and appends to whatever it has opened.
+    with log.open("r+b") as waiting:
+        with monkeypatch.context() as patch, suppress(Killed):
+            for name in ("sync", "sync_directory"):
+                patch.setattr(erasure_log, name, unless_killed(getattr(erasure_log, name)))
+            patch.setattr(os, "link", unless_killed(os.link))
+            erasure_log.compact(log, unless_killed(lambda: export(5, 7, 6)), pytest.fail)
+        assert steps < 8 or next(remaining, None) is not None, "the last step is not tested"
+        erasure_log._append(waiting, export(5, 6, 6), pytest.fail)
+    written(log, export(6, 8, 8))
+    assert erased_commits(log) == {2, 6, 8}
+
+    # The next run needs no cluster to make the file complete by itself.
+    assert erasure_log.last_export(log) is None or "log.replaced" not in names(tmp_path)
+    ranges, _ = erasure_log.check(log, pytest.fail)
+    assert "log.replaced" not in names(tmp_path)
+    assert erased_commits(log) == {2, 6, 8}
+    erasure_log.compact(log, lambda: export(8, 9), pytest.fail)
+    assert (names(tmp_path), erased_commits(log)) == (["log"], {2, 6, 8})
+    assert erasure_log.covered_through(ranges, "a", 0) == 8
+
+
+@needs_posix
+def test_a_writer_that_waited_for_a_compaction_appends_to_the_new_file(tmp_path, monkeypatch):
+    log, lock = tmp_path / "log", erasure_log.lock
+    written(log, *minutes(3))
+    has_opened, is_compacted = threading.Event(), threading.Event()
+
+    def late_lock(descriptor, wait):
+        if not has_opened.is_set():
+            has_opened.set()
+            assert is_compacted.wait(60)
+        lock(descriptor, wait=wait)
+
+    monkeypatch.setattr(erasure_log, "lock", late_lock)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(written, log, export(3, 5, 5))
+        assert has_opened.wait(60)
+        erasure_log.compact(log, lambda: export(3, 4), pytest.fail)
+        is_compacted.set()
+        waiting.result()
+    assert erased_commits(log) == {5}
+
+
+@needs_posix
+def test_a_long_file_is_checked_and_compacted_in_little_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure_log, "sync", lambda _: None)
+    log = tmp_path / "log"
+    with log.open("w+b") as file:
+        for each in minutes(1500):
+            erasure_log._append(file, each, pytest.fail)
+    size_bytes = log.stat().st_size
+    tracemalloc.start()
+    try:
+        assert erasure_log.check(log, pytest.fail).needs_compaction
+        erasure_log.compact(log, lambda: export(1500, 1500), pytest.fail)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < size_bytes / 4
+    assert log.stat().st_size < 1000
