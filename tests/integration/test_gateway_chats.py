@@ -65,6 +65,13 @@ def test_messages_are_replaced_once_and_other_keys_never(gateway, statehouse):
     assert (page["messages"], page["metadata"]) == ([HI, edited], {"user_id": ["7"]})
 
 
+def test_a_deleted_chat_names_its_user_until_it_is_erased(gateway):
+    gateway.call("chats/append", chat_id="ben", messages=[HI], metadata={"user_id": 7})
+    for erase, users in [(False, ["7"]), (True, [])]:
+        gateway.call("chats/delete", chat_id="ben", erase=erase)
+        assert gateway.call("chats/read", chat_id="ben")["former_users"] == users
+
+
 def test_a_rejected_step_stores_nothing(gateway, statehouse):
     request = {"chat_id": "ben", "messages": [HI], "writes": [put("orders", "1", 80)]}
     for change, status in [
@@ -91,7 +98,7 @@ def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
     assert (first.pop("position"), last["position"]["parent"]) == (None, last["keys"][-1])
     assert (first, last["keys"]) == (
         {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at}
-        | {"metadata": {"name": ["\\ud83d"]}},
+        | {"metadata": {"name": ["\\ud83d"]}, "former_users": []},
         keys[1:],
     )
     assert gateway.call("history/conversation", agent_id=chat.agent_id)

@@ -35,6 +35,8 @@ export interface ChatPage<Message> {
   earlier: string | undefined;
   /** The values, as text, of each name of the chat's metadata, in the same snapshot. */
   metadata: Record<string, string[]>;
+  /** If the id is unused: the users of its deleted chats, unless those were erased or trimmed. */
+  formerUsers: string[];
 }
 
 /**
@@ -79,6 +81,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
     let { before } = options;
     let at: number | undefined;
     let metadata: Record<string, string[]> = {};
+    let formerUsers: string[] = [];
     while (keys.length < count) {
       const limit = Math.min(count - keys.length, PAGE_SIZE);
       const request = { chat_id: this.id, limit, before, at };
@@ -87,9 +90,10 @@ export class Chat<Message extends object = Record<string, unknown>> {
       messages.unshift(...(page.messages as Message[]));
       keys.unshift(...page.keys);
       [before, at, metadata] = [page.earlier ?? undefined, page.served_at, page.metadata];
+      formerUsers = page.former_users;
       if (before === undefined) break;
     }
-    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before, metadata };
+    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before, metadata, formerUsers };
   }
 
   /**

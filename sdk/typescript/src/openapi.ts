@@ -2897,6 +2897,8 @@ export interface components {
          * @description Messages and their keys, oldest first. `earlier` is null if there are none before them.
          *
          *     `metadata` has the values, as text, of each name by which the chat is found at `served_at`.
+         *     If the id is unused, `former_users` has the users of its deleted chats, unless those were erased
+         *     or trimmed. A new chat of another user would keep `forget` from erasing them.
          *     `position` is for the next append. It is null in an empty chat, and with `before`.
          */
         ChatReadResponse: {
@@ -2906,6 +2908,7 @@ export interface components {
             metadata: {
                 [key: string]: string[];
             };
+            former_users: string[];
             served_at: number;
             position: components["schemas"]["ThreadPosition"] | null;
         };

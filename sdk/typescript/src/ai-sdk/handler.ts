@@ -177,6 +177,8 @@ class Chats {
     const users = page.metadata[this.#userMetadata] ?? [];
     const isNew = users.length === 0 && page.keys.length === 0;
     if (!isNew && (users.length !== 1 || users[0] !== user)) throw new Refusal(403, NOT_YOURS);
+    // A second user would make the deleted chat shared, and `forget` could erase it for neither.
+    if (page.formerUsers.some((former) => former !== user)) throw new Refusal(403, NOT_YOURS);
     return new Transcript(page);
   }
 }

@@ -520,7 +520,8 @@ describe("a chat belongs to one user", () => {
 
   test.each([
     ["nobody", false],
-    ["eve", false],
+    ["eve", true],
+    ["ben", false],
     ["ben", true],
   ])("and a late answer does not outlive its deletion (reused by %s)", async (user, erases) => {
     const tab = await Tab.open(route);

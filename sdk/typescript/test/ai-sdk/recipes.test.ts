@@ -134,5 +134,8 @@ describe("the route", () => {
     expect((await get(route, bens.id, "mallory")).status).toBe(403);
     expect((await post(route, { id: bens.id, messages }, "mallory")).status).toBe(403);
     expect(await approve(bens)).toBe("refunded");
+    await new Chat(bens.id, client).delete();
+    expect((await post(route, { id: bens.id, messages }, "mallory")).status).toBe(403);
+    expect((await get(route, bens.id, "ben")).status).toBe(200);
   });
 });
