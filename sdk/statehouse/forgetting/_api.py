@@ -64,7 +64,9 @@ async def forget(
     conversations.
 
     It cannot tell whose your own keys and effect records are. To have them proposed, give their
-    agent the attribute `user_id`, or pass `check`.
+    agent the attribute `user_id`, or pass `check`. Those in the agent of a LangGraph thread are
+    proposed too, and `erase=["own-keys"]` accepts them all. Pass that only if you check who owns
+    each thread id, because a customer could otherwise name one of your own agents.
 
     Args:
         client: A client that may read and erase its whole namespace.

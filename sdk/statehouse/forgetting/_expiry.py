@@ -7,6 +7,9 @@ commit, so a plan of any age is safe to carry out.
 A filter selects threads as it does for `forget`, by `_customer/threads.py`. Nobody is there to
 decide about a thread that may match or is shared, so such a thread stays.
 
+A LangGraph thread's agent may also have the application's own keys (`_own_keys.py`). An erasure
+leaves those. A deletion removes a whole agent, so it spares such a thread.
+
 A fork reads its parent's history. So a fork goes before its parent, and a parent stays if one of
 its forks does. No progress is stored: after an interruption, a new plan has what is left.
 
@@ -30,20 +33,33 @@ from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.errors import (
     AgentNotFoundError,
     ConflictError,
+    NotFoundError,
     PermissionDeniedError,
     StaleOwnerError,
     StatehouseError,
 )
+from statehouse.forgetting import _own_keys
 from statehouse.forgetting._customer.model import ProgressCallback
 from statehouse.forgetting._customer.threads import ThreadSelector
 from statehouse.forgetting._failures import failure_of_item, interruption
 from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse.integrations.langgraph._decoder.summary import finished_threads
+from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
+from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 
 SpareReason = Literal[
-    "active", "importing", "claimed", "waiting", "paused", "fork", "denied", "shared", "uncertain"
+    "active",
+    "importing",
+    "claimed",
+    "waiting",
+    "paused",
+    "fork",
+    "denied",
+    "shared",
+    "uncertain",
+    "own-keys",
 ]
 """Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
 
@@ -66,6 +82,7 @@ class ExpiryPlan:
         threads: The threads that expire, each after its forks.
         spared: The threads that are listed as idle but stay, each with the reason.
         forks: The agent ids of the forks of each thread that may expire, by its agent id.
+        own_keys: Some names of the application's own keys that stay, by the agent id of a thread.
         postponed: How many more threads would expire without the limit.
     """
 
@@ -74,6 +91,7 @@ class ExpiryPlan:
     threads: list[Thread] = field(default_factory=list)
     spared: list[tuple[Thread, SpareReason]] = field(default_factory=list)
     forks: dict[str, set[str]] = field(default_factory=dict)
+    own_keys: dict[str, str] = field(default_factory=dict)
     postponed: int = 0
 
 
@@ -106,6 +124,7 @@ async def preview(
     *,
     erase: bool = False,
     include_waiting: bool = False,
+    include_own_keys: bool = False,
     limit: int | None = None,
     now: datetime | None = None,
 ) -> ExpiryPlan:
@@ -119,6 +138,7 @@ async def preview(
         progress: Receives the current step.
         erase: Whether the plan is to erase the threads.
         include_waiting: Whether threads that wait for a human, or may do so, expire too.
+        include_own_keys: Whether the application's keys in a LangGraph thread's agent go with it.
         limit: At most this many expire, the oldest first.
         now: The current time. Without it, no import since the cutoff counts as finished.
     """
@@ -140,6 +160,8 @@ async def preview(
         if index % _BATCH_SIZE == 0:
             await examiner.read_batch([thread for thread, _ in listed[index : index + _BATCH_SIZE]])
         reason = doubt or await examiner.reason_to_spare(thread)
+        if reason is None and thread.framework == "langgraph" and not include_own_keys:
+            reason = await examiner.protect_own_keys(thread.agent_id)
         if reason is None:
             idle.append(thread)
         else:
@@ -262,6 +284,24 @@ class _Examiner:
             return "fork"
         self._plan.forks[thread.agent_id] = forks
         return None
+
+    async def protect_own_keys(self, agent_id: str) -> SpareReason | None:
+        """Note the application's keys in a LangGraph thread, and say if it must stay for them."""
+        try:
+            if self._plan.erase:
+                whole = await self._client.erase(agent_id, everything=True, dry_run=True)
+                names = await _own_keys.describe(self._client, whole)
+            else:
+                names = await _own_keys.describe_current(self._client, agent_id)
+        except PermissionDeniedError:
+            return "denied"
+        if not names:
+            return None
+        self._plan.own_keys[agent_id] = names
+        if not self._plan.erase:
+            return "own-keys"
+        has_attributes = await _own_keys.had_attributes_before_thread(self._client, agent_id)
+        return "own-keys" if has_attributes else None
 
     async def _may_erase(self, agent_id: str) -> bool:
         """Return whether the user has the `erase` permission, which a removal needs too."""
@@ -472,8 +512,8 @@ class _Executor:
         self._client = client
         self._plan = plan
         self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
-        self._last_erasure: tuple[str, int] | None = None
-        """Its agent and its commit_ts."""
+        self._last_erasure: dict[str, Any] | None = None
+        """The arguments of `client.erase` that cover the same values, and no newer ones."""
 
     async def expire_threads(self, outcome: ExpiryOutcome, progress: ProgressCallback) -> None:
         """Try to expire each thread of the plan, and add it to the outcome."""
@@ -510,13 +550,29 @@ class _Executor:
         return None
 
     async def _commit(self, agent_id: str) -> None:
+        if agent_id in self._plan.own_keys:
+            await self._erase_only_thread(agent_id)
+            return
         tx = self._client.begin_transaction(**self._metadata)
         tx.require(agent_id, unchanged_since=self._plan.since)
         tx.remove_agent(agent_id, erase=self._plan.erase)
         with raising_abort_cause():
             commit_ts = await tx.commit()
         if self._plan.erase:
-            self._last_erasure = agent_id, commit_ts
+            self._last_erasure = {"agent_id": agent_id, "everything": True, "before": commit_ts}
+
+    async def _erase_only_thread(self, agent_id: str) -> None:
+        """Erase a LangGraph thread's keys, and then the attributes by which it is listed."""
+        since = self._plan.since
+        before = since + 1
+        with suppress(NotFoundError):  # The thread has attributes, but never had a key.
+            status = await self._client.erase(
+                agent_id, prefix=THREAD_KEYS, if_unchanged_since=since, timeout=0, **self._metadata
+            )
+            before = status.commit_ts
+        attributes: dict[str, Any] = {"agent_id": agent_id, "key": ATTRIBUTES_KEY, "before": before}
+        await self._client.erase(**attributes, timeout=0, **self._metadata)
+        self._last_erasure = attributes
 
     async def wait_for_disks(self, wait_s: float, progress: ProgressCallback) -> tuple[str, ...]:
         """Wait until all members have purged the erased values, and return those that have not.
@@ -530,11 +586,8 @@ class _Executor:
         def show(status: ErasureStatus) -> None:
             progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
-        agent_id, commit_ts = self._last_erasure
         repeat = self._client.erase(
-            agent_id,
-            everything=True,
-            before=commit_ts,
+            **self._last_erasure,
             timeout=wait_s,
             on_progress=show,
             **self._metadata,

@@ -20,7 +20,8 @@ class Item(Model):
         name: Its name for `erase=` and `keep=`, such as `ticket-7` or `memories/u217/address`.
         kind: `thread`; `memory`, also for a namespace of them or any other single key; `agent` if
             it has the customer's attributes but is no thread; `copy` if a fork or a merge may
-            have copied values; or `requests` for a thread's recorded model requests.
+            have copied values; `requests` for a thread's recorded model requests; or `keys` for
+            your own keys in the agent of a LangGraph thread, which have a name such as `bank/*`.
         why: Why it was proposed, or why it is not erased, in words. May be empty.
         forks: For a selected or shared item, the forks that would be erased with it.
         other_writers: For a proposed memory or namespace, the other customers who are known to

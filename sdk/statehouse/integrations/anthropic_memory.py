@@ -9,31 +9,61 @@ from __future__ import annotations
 
 import json
 import posixpath
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final
 
-from statehouse import AsyncTransaction
+from statehouse import AsyncTransaction, ConflictError
 from statehouse._shared.extras import requires_extra
 from statehouse._values.layouts import check_layout
+from statehouse.conversations._decoding.tagging import USER_ATTRIBUTE, Labels, user_attributes
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
+from statehouse.integrations._base.fence import Fence, Position
+from statehouse.integrations._base.memory_files import MEMORY_FILES
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
 
-from collections.abc import Callable
-
 from statehouse import AsyncStatehouse, StateResult
 
 _ACTOR: Final = "anthropic-memory"
-_ROOT: Final = "/memories"
+_ROOT: Final = MEMORY_FILES.removesuffix("/")
 _CLEAR_COMMAND: Final = SimpleNamespace(command="clear")
 _DELETE_COMMANDS: Final = ("delete", "clear")
 
 Files = dict[str, str]
 """The text of each file, by path. A directory exists as long as it contains a file."""
+
+
+@dataclass(slots=True)
+class _Memory:
+    """The settings and the position of one tool object."""
+
+    agent_id: str
+    attributes: dict[str, list[str]]
+    """Its `metadata`, in the form that a thread's has."""
+    erase_on_delete: bool
+    fence: Fence | None = None
+
+    async def begin(self, client: AsyncStatehouse) -> None:
+        """At the first command, note since when an erasure must stop this object's writes."""
+        if self.attributes and self.fence is None:
+            head = await client.head()
+            self.fence = Fence(client.namespace, self.agent_id, Position(head.commit_ts))
+
+    def tag(self, tx: AsyncTransaction) -> None:
+        """Store the metadata. Users are added, so that `forget` sees if several share the files."""
+        if not self.attributes:
+            return
+        user_names = {USER_ATTRIBUTE, *user_attributes(self.attributes)}
+        users = {name: ids for name, ids in self.attributes.items() if name in user_names}
+        others = {name: values for name, values in self.attributes.items() if name not in users}
+        tx.update_attributes(self.agent_id, set=others, add=users)
 
 
 class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
@@ -46,6 +76,9 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
     Args:
         client: A client or a URL. A client that you pass in is never closed.
         agent_id: The agent that owns the files.
+        metadata: Whose files they are, as for a chat, such as `{"user_id": "u217"}`. `forget` then
+            erases them with that user. If it does so after this object's first command, its later
+            changes raise `ThreadDeletedError`, so create an object for each request.
         erase_on_delete: Whether the `delete` command and `clear_all_memory` also erase the files
             and their paths from history. Editing a file never erases its earlier text.
         **options: Passed to Anthropic's base class.
@@ -56,19 +89,19 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
         client: ClientOrUrl = None,
         agent_id: str = "memory",
         *,
+        metadata: Mapping[str, Any] | None = None,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._clients = Clients(client)
-        self._agent_id = agent_id
-        self._erase_on_delete = erase_on_delete
+        self._memory = _Memory(agent_id, Labels.of([metadata or {}]).attributes(), erase_on_delete)
 
     def _run(self, command: Any) -> str:
-        return self._clients.run(_execute, self._agent_id, command, self._erase_on_delete)
+        return self._clients.run(_execute, self._memory, command)
 
     def _read(self, command: Any) -> str:
-        return self._clients.run(_read, self._agent_id, command)
+        return self._clients.run(_read, self._memory, command)
 
     view = _read
     create = str_replace = insert = delete = rename = _run
@@ -88,6 +121,7 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
     Args:
         client: A client or a URL. A client that you pass in is never closed.
         agent_id: The agent that owns the files.
+        metadata: Whose files they are; see `StatehouseMemoryTool`.
         erase_on_delete: Whether deleting files also erases them from history.
         **options: Passed to Anthropic's base class.
     """
@@ -97,19 +131,19 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         client: ClientOrUrl = None,
         agent_id: str = "memory",
         *,
+        metadata: Mapping[str, Any] | None = None,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._clients = Clients(client)
-        self._agent_id = agent_id
-        self._erase_on_delete = erase_on_delete
+        self._memory = _Memory(agent_id, Labels.of([metadata or {}]).attributes(), erase_on_delete)
 
     async def _run(self, command: Any) -> str:
-        return await _execute(self._client, self._agent_id, command, self._erase_on_delete)
+        return await _execute(self._client, self._memory, command)
 
     async def _read(self, command: Any) -> str:
-        return await _read(self._client, self._agent_id, command)
+        return await _read(self._client, self._memory, command)
 
     view = _read
     create = str_replace = insert = delete = rename = _run
@@ -123,27 +157,36 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         return await self._run(_CLEAR_COMMAND)
 
 
-async def _read(client: AsyncStatehouse, agent_id: str, command: Any) -> str:
+async def _read(client: AsyncStatehouse, memory: _Memory, command: Any) -> str:
     """Run `view`. Paths are in values, so that they can be erased, and all files are read."""
-    rows = await client.scan_prefix(agent_id, f"{_ROOT}/")
+    await memory.begin(client)
+    rows = await client.scan_prefix(memory.agent_id, MEMORY_FILES)
     return _view(dict(_stored_files(rows).values()), command)
 
 
-async def _execute(
-    client: AsyncStatehouse, agent_id: str, command: Any, erase_on_delete: bool
-) -> str:
+async def _execute(client: AsyncStatehouse, memory: _Memory, command: Any) -> str:
     """Commit a command and return its result for the model."""
-    erase = erase_on_delete and command.command in _DELETE_COMMANDS
+    await memory.begin(client)
+    agent_id, fence = memory.agent_id, memory.fence
+    erase = memory.erase_on_delete and command.command in _DELETE_COMMANDS
     metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-    async def apply(tx: AsyncTransaction) -> str | None:
-        rows = await tx.scan_prefix(agent_id, f"{_ROOT}/")
-        return _apply(tx, agent_id, command, rows, erase)
+    async def attempt() -> str | None:
+        try:
+            async with client.begin_transaction(**metadata) as tx:
+                if fence is not None:
+                    fence.add_to(tx)
+                rows = await tx.scan_prefix(agent_id, MEMORY_FILES)
+                return _apply(tx, memory, command, rows, erase)
+        except ConflictError as error:
+            if fence is not None:
+                await fence.check(client, error)
+            raise
 
     if erase:
         # Do this first: the retry of an interrupted delete fails, because its file is gone.
         await finish_erasures(client, agent_id, **metadata)
-    while (text := await client.transact(apply, **metadata)) is None:
+    while (text := await retry_conflicts(client, attempt)) is None:
         pass
     if erase:
         await finish_erasures(client, agent_id, **metadata)
@@ -151,12 +194,13 @@ async def _execute(
 
 
 def _apply(
-    tx: AsyncTransaction, agent_id: str, command: Any, rows: list[StateResult], erase: bool
+    tx: AsyncTransaction, memory: _Memory, command: Any, rows: list[StateResult], erase: bool
 ) -> str | None:
     """Apply a command to the files, write the changes, and return the result for the model.
 
     Returns None if it must run again, because it deletes more files than fit in one transaction.
     """
+    agent_id = memory.agent_id
     stored = _stored_files(rows)
     files = dict(stored.values())
     before = dict(files)
@@ -170,6 +214,8 @@ def _apply(
             tx.put(agent_id, key, {"path": path, "text": files[path]})
     for path in files.keys() - paths.values():
         tx.put(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
+    if files != before and not deleted:
+        memory.tag(tx)
     if erase and command is _CLEAR_COMMAND:
         schedule_erasure(tx, agent_id, prefixes=[f"{_ROOT}/"])
     elif erase:

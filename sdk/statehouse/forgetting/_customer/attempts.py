@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from statehouse import AsyncStatehouse
-from statehouse.forgetting._customer.model import Address, Item, ItemKind, Request
+from statehouse.forgetting._customer.model import Address, Item, ItemKind, Request, only_thread_in
+from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange
 
 _KIND_FIELD: Final = "forget"
@@ -43,6 +44,8 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
             # An erasure of what precedes the first commit only waited for the disks.
             if isinstance(change, ErasureChange) and change.before != 1:
                 address = Address(operation.agent_id, key=change.key, prefix=change.prefix)
+                if change.key == ATTRIBUTES_KEY:  # See `Eraser._commit_only_thread`.
+                    address = only_thread_in(operation.agent_id)
                 item = Item(cast("ItemKind", kind), address)
                 erasures.append(Erasure(item, change.before or event.commit_ts))
     return erasures

@@ -24,6 +24,7 @@ from statehouse.forgetting._customer.model import (
     Item,
     ProgressCallback,
     batched,
+    only_thread_in,
 )
 from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
@@ -63,6 +64,12 @@ class Occurrence:
     def is_erasable(self) -> bool:
         """False for names, system records and the metadata of commits, which an erasure leaves."""
         return self.place in ("value", "attachment", "attributes")
+
+    def is_covered_by(self, coverage: Coverage) -> bool:
+        """Return whether it is at an address that some items cover."""
+        if self.place == "attributes":
+            return only_thread_in(self.address.agent_id) in coverage
+        return self.address in coverage
 
 
 @dataclass(slots=True)
@@ -223,7 +230,7 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
     remaining: defaultdict[Address, list[Occurrence]] = defaultdict(list)
     is_in_selection = False
     for occurrence in result.occurrences:
-        if occurrence.is_erasable and occurrence.address in would_be_erased:
+        if occurrence.is_erasable and occurrence.is_covered_by(would_be_erased):
             is_in_selection = True
         elif occurrence.place == "key":
             # A text in the name of a key could not be located by its agent alone.

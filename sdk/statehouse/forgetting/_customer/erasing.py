@@ -11,6 +11,8 @@ keeps changing is therefore treated differently, but is still never erased unexa
   their runs, so it is done only once a plan that was read after the conflict still selects it.
 - A memory loses only the versions that the plan examined, which needs no condition. A thread cannot
   be cut like that, because its later checkpoints build on the earlier ones.
+- A thread in an agent with other keys is never claimed, since that would stop the application's own
+  writers. From then on only its own keys must be unchanged.
 """
 
 from collections import Counter
@@ -23,6 +25,7 @@ from statehouse import AsyncLease, AsyncStatehouse
 from statehouse._bridge import erase_examined
 from statehouse.errors import (
     ConflictError,
+    NotFoundError,
     OutcomeUnknownError,
     PermissionDeniedError,
     StatehouseError,
@@ -31,6 +34,7 @@ from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
 from statehouse.forgetting._customer.model import Address, Item, ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
+from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange
 from statehouse.models.retention import ErasureStatus
 
@@ -147,6 +151,8 @@ class Eraser:
         # Recorded requests are erased whoever made them, so a change decides nothing.
         if item.kind == "requests":
             return await self._client.erase(**address.erase_scope(), timeout=0, **metadata)
+        if address.is_thread_only:
+            return await self._commit_only_thread(item, examined_at, is_busy=is_busy)
         if address.is_in_store and address.prefix:
             examined_at = await self._unwritten_through(address, examined_at)
         try:
@@ -165,6 +171,41 @@ class Eraser:
         before = examined_at + 1
         return await self._client.erase(
             **address.erase_scope(), before=before, timeout=0, **metadata
+        )
+
+    async def _commit_only_thread(
+        self, item: Item, examined_at: int, *, is_busy: bool
+    ) -> ErasureStatus:
+        """Erase a LangGraph thread's keys and then its attributes, and leave the rest of its agent.
+
+        After a crash between the two, the attributes still lead a repeat to the thread. So only the
+        second commit is marked as the item's erasure. It spares what a new thread has set since.
+        """
+        agent_id, prefix = item.address.agent_id, item.address.prefix
+        before = examined_at + 1
+        with suppress(NotFoundError):  # The thread has attributes, but never had a key.
+            if is_busy:
+                status = await erase_examined(
+                    self._client,
+                    agent_id,
+                    ErasureChange("", prefix, 0),
+                    examined_at=examined_at,
+                    remove=False,
+                    metadata=self._metadata,
+                )
+            else:
+                # Unlike a condition on the prefix, this also notices a new fork.
+                status = await self._client.erase(
+                    agent_id,
+                    prefix=prefix,
+                    if_unchanged_since=examined_at,
+                    timeout=0,
+                    **self._metadata,
+                )
+            before = status.commit_ts
+        metadata: dict[str, Any] = self._metadata | {"extra": erasure_extra(item)}
+        return await self._client.erase(
+            agent_id, key=ATTRIBUTES_KEY, before=before, timeout=0, **metadata
         )
 
     async def _unwritten_through(self, namespace: Address, examined_at: int) -> int:

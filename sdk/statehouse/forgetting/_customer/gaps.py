@@ -125,7 +125,7 @@ def _listed_agents(plan: Report) -> set[str]:
     """Return the agents that are items of a plan, or are erased with one."""
     agent_ids: set[str] = set()
     for item in plan.items:
-        if item.address.is_whole_agent:
+        if item.address.covers_thread and item.kind != "keys":
             agent_ids.update(item.agent_ids)
     return agent_ids
 

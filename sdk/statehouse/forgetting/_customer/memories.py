@@ -21,7 +21,12 @@ from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._threads.generations import replay_generations
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.forgetting._customer.model import Address, Item, batched
-from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
+from statehouse.integrations.google_adk.layout import (
+    ADK_AGENTS,
+    adk_app_of,
+    adk_user_agent,
+    adk_user_of,
+)
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.limits import SEARCH_TEXTS_MAX
@@ -141,11 +146,25 @@ async def named_after(client: AsyncStatehouse, customer_ids: Collection[str]) ->
             address = _address_named_after(version, customer_ids)
             if address is not None:
                 addresses.add(address)
-    for removed in (False, True):
-        for agent_id in await client.list_agents(prefix=ADK_AGENTS, removed=removed):
-            if adk_user_of(agent_id) in customer_ids:
-                addresses.add(Address(agent_id))
+    for removed in (False, True) if customer_ids else ():
+        async for app in _adk_apps(client, removed=removed):
+            for customer_id in customer_ids:
+                agent_id = adk_user_agent(app, customer_id)
+                if agent_id in await client.list_agents(prefix=agent_id, removed=removed, limit=1):
+                    addresses.add(Address(agent_id))
     return sorted(addresses)
+
+
+async def _adk_apps(client: AsyncStatehouse, *, removed: bool) -> AsyncIterator[str]:
+    """Yield each path such as `google-adk/shop` with agents below it, without listing them all."""
+    after = ""
+    while page := await client.list_agents(
+        prefix=ADK_AGENTS, removed=removed, after=after, limit=1
+    ):
+        after = page[0]
+        if app := adk_app_of(after):
+            yield app
+            after = f"{app}0"  # The character `0` follows the slash, so this skips the whole app.
 
 
 def _address_named_after(match: MemoryVersion, customer_ids: Collection[str]) -> Address | None:

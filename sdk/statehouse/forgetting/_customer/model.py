@@ -15,6 +15,7 @@ from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format import store_layout
+from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.models.state import Model
 
 RUN_ID_PREFIX: Final = "forget-"
@@ -22,7 +23,7 @@ RUN_ID_PREFIX: Final = "forget-"
 ProgressCallback = Callable[[str], object]
 """Receives a line of text that describes the current step, and replaces the previous line."""
 
-ItemKind = Literal["thread", "memory", "agent", "copy", "requests"]
+ItemKind = Literal["thread", "memory", "agent", "copy", "requests", "keys"]
 ItemState = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
 GapKind = Literal["no-user", "lost-link", "unsearched"]
 
@@ -38,6 +39,8 @@ UNREADABLE: Final = "you may not read every agent in this namespace, so data may
 
 REQUESTS_GROUP: Final = "recorded-requests"
 """The name that decides all proposals of recorded requests at once."""
+OWN_KEYS_GROUP: Final = "own-keys"
+"""The name that decides all proposals of the application's own keys in LangGraph threads."""
 
 SEARCHED_CHARS_MAX: Final = 250
 """How much of a long id is searched for. That finds candidates, which are then compared exactly."""
@@ -122,6 +125,14 @@ class Request:
     def accepts(self, gap: "Gap") -> bool:
         """Return whether the operator has accepted a gap, and it has not outgrown their count."""
         return gap.count <= self.accept.get(gap.kind, 0)
+
+    def decision_name(self, proposal: "Item") -> str:
+        """Return the name that decides a proposal: its own if that is given, or else its group's.
+
+        So `--erase memories/u1 --keep memories/u1/invoice` keeps the invoice.
+        """
+        is_named = proposal.name in self.erase or proposal.name in self.keep
+        return proposal.name if is_named else proposal.group
 
     @property
     def customer_ids(self) -> set[str]:
@@ -219,7 +230,11 @@ def parse_acceptances(texts: Iterable[str]) -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Address:
-    """What one erasure covers: a whole agent, one of its keys, or its keys with a prefix."""
+    """What one erasure covers: a whole agent, one of its keys, or its keys with a prefix.
+
+    The prefix of a LangGraph thread's keys also stands for the agent's attributes, which hold that
+    thread's metadata.
+    """
 
     agent_id: str
     key: str = field(default="", kw_only=True)
@@ -229,6 +244,16 @@ class Address:
     def is_whole_agent(self) -> bool:
         """Whether it covers all keys of its agent."""
         return not self.key and not self.prefix
+
+    @property
+    def is_thread_only(self) -> bool:
+        """Whether it covers a LangGraph thread, but not the other keys of its agent."""
+        return self.prefix == THREAD_KEYS
+
+    @property
+    def covers_thread(self) -> bool:
+        """Whether it covers all of the thread in its agent, if there is one."""
+        return self.is_whole_agent or self.is_thread_only
 
     @property
     def is_in_store(self) -> bool:
@@ -248,13 +273,17 @@ class Address:
         if self.is_in_store:
             labels, _ = store_layout.item_names(self.agent_id, f"{self.prefix}:", {})
             return store_layout.namespace_name(labels)
-        if self.prefix:
+        if self.prefix and not self.is_thread_only:
             return f"{self.agent_id}/{self.prefix}"
         return self.agent_id
 
     def in_agent(self, agent_id: str) -> "Address":
         """Return the address of the same keys in another agent, such as a fork."""
         return replace(self, agent_id=agent_id)
+
+    def widened(self) -> "Address":
+        """Return the whole agent if this is only its thread, and otherwise the same address."""
+        return Address(self.agent_id) if self.is_thread_only else self
 
     def contains(self, other: "Address") -> bool:
         """Return whether erasing this address erases the other too."""
@@ -281,10 +310,12 @@ class Item:
     Attributes:
         kind: `agent` if it has the customer's attributes but is no thread, and `copy` if a fork or
             a merge may have copied values to or from it. `requests` are the recorded model requests
-            of a thread, without its conversation.
+            of a thread, without its conversation. `keys` are the application's own keys in the
+            agent of a LangGraph thread. They go with the whole agent, so that is their address.
         address: Where it is stored.
         why: Why it is proposed, or why it is not erased.
-        group: The customer's memory namespace that it is in, if any. One decision covers a group.
+        group: A name that decides about it together with others, such as the customer's memory
+            namespace that it is in.
         state: `selected` if it is yet to be erased. `proposed` and `shared` await a decision.
         forks: The agents in which the same keys are erased with it.
         key_count: The keys that have a value at some point in history, also in those forks.
@@ -305,7 +336,14 @@ class Item:
     @property
     def name(self) -> str:
         """Its name in the console and the CLI."""
+        if self.kind == "keys":
+            return f"{self.address.agent_id}/*"
         return self.address.name
+
+    @property
+    def identity(self) -> tuple[ItemKind, Address]:
+        """What stays the same between two plans, even if a thread's agent gets other keys."""
+        return self.kind, self.address.widened()
 
     @property
     def agent_ids(self) -> tuple[str, ...]:
@@ -344,6 +382,16 @@ class Item:
             "other_writers": [user.condition for user in self.other_writers],
         }
         return {name: value for name, value in fields.items() if value}
+
+
+def only_thread_in(agent_id: str) -> Address:
+    """Return the address of a LangGraph thread without the other keys of its agent."""
+    return Address(agent_id, prefix=THREAD_KEYS)
+
+
+def own_keys_in(agent_id: str, *, why: str = "") -> Item:
+    """Return the proposal to erase the application's own keys in the agent of a thread."""
+    return Item("keys", Address(agent_id), why=why, group=OWN_KEYS_GROUP, state="proposed")
 
 
 def requests_of(thread: str) -> Item:

@@ -25,10 +25,12 @@ from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.forgetting import _own_keys
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
 from statehouse.forgetting._customer.model import (
+    OWN_KEYS_GROUP,
     UNREADABLE,
     Address,
     Coverage,
@@ -37,11 +39,16 @@ from statehouse.forgetting._customer.model import (
     ProgressCallback,
     Report,
     Request,
+    only_thread_in,
+    own_keys_in,
     requests_of,
     user_conditions,
 )
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
+from statehouse.integrations._base.deletion import PENDING
+from statehouse.integrations._base.memory_files import MEMORY_FILES
 from statehouse.integrations.langgraph._format import store_layout
+from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.integrations.pydantic_ai.layout import shared_store_problem, shared_stores
 from statehouse.models.memories import MemoryVersion
 from statehouse.models.retention import ErasureStatus
@@ -138,7 +145,10 @@ class Planner:
 
     async def _add_selection(self, now: datetime) -> None:
         """Add the threads that the filter matches and the memories that the request names."""
-        found = await self._threads.select(now)
+        found = []
+        for item in await self._threads.select(now):
+            is_certain = item.kind == "agent" and await self._has_only_memory_files(item)
+            found.append(replace(item, state="selected", why="") if is_certain else item)
         for name in self._request.memories:
             found += await self._named_memories(name)
         selected = []
@@ -153,6 +163,13 @@ class Planner:
         for number, item in enumerate(selected, start=1):
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
+
+    async def _has_only_memory_files(self, item: Item) -> bool:
+        """Return whether an agent has the files of Anthropic's memory tool, and no other keys."""
+        dry_run = await self._dry_run(item, forks=False)
+        if not any(key.startswith(MEMORY_FILES) for key in dry_run.keys):
+            return False
+        return not await _own_keys.describe(self._client, dry_run, (MEMORY_FILES, PENDING))
 
     async def _named_memories(self, name: str) -> list[Item]:
         """Return what a name stands for. If it is missing, the threads are still to be erased."""
@@ -298,6 +315,7 @@ class Planner:
 
     async def _add_selected(self, item: Item) -> None:
         """Add an item that the request names, matches or has accepted, unless it is shared."""
+        item = replace(item, address=item.address.widened())
         dry_run = await self._dry_run(item)
         item = replace(
             item,
@@ -305,19 +323,69 @@ class Planner:
             key_count=_key_count(dry_run),
         )
         why_shared = await self._why_shared(item, dry_run)
+        to_erase, own_keys = await self._without_own_keys(item, dry_run)
+        if to_erase.address.is_thread_only and not why_shared:
+            why_shared = await self._why_attributes_are_shared(to_erase)
         if why_shared and item.name in self._request.keep:
             item = replace(item, state="kept", why=why_shared, is_shared=True)
         elif why_shared and not self._request.include_shared:
             item = replace(item, state="shared", why=why_shared, is_shared=True)
         else:
             if item.key_count:
-                item = replace(item, state="selected")
+                item = replace(to_erase, state="selected")
             else:
                 item = replace(item, state="erased", why="")
             self._propose_copies(item, dry_run)
+            self._new_proposals += own_keys
         self._items[item.address] = item
         # Even a shared thread that stays may have written the customer's data to a memory.
-        self._leads.append(_Lead(item))
+        self._leads.append(_Lead(to_erase))
+
+    async def _without_own_keys(
+        self, item: Item, dry_run: ErasureStatus
+    ) -> tuple[Item, list[Item]]:
+        """Narrow an item to its LangGraph thread if its agents also have the application's keys.
+
+        Returns:
+            The item, and the proposals to erase those keys. If the request accepts them all, the
+            item stays whole, so that one commit erases both.
+        """
+        if item.kind not in ("thread", "copy") or not item.address.is_whole_agent:
+            return item, []
+        if not await self._is_langgraph_thread(item.address.agent_id):
+            return item, []
+        proposals = []
+        for whole in (dry_run, *dry_run.forks):
+            if proposal := await self._own_keys_proposal(whole):
+                proposals.append(proposal)
+        if not proposals:
+            return item, []
+        request = self._request
+        if all(request.decision_name(proposal) in request.erase for proposal in proposals):
+            return replace(item, group=OWN_KEYS_GROUP, why=proposals[0].why), []
+
+        # A fork from before the thread began has nothing of it.
+        forks = tuple([fork for fork in item.forks if await self._is_langgraph_thread(fork)])
+        item = replace(item, address=only_thread_in(item.address.agent_id), forks=forks)
+        return item, [each for each in proposals if each.address.agent_id in item.agent_ids]
+
+    async def _is_langgraph_thread(self, agent_id: str) -> bool:
+        return (await self._threads.history_of(agent_id)).is_langgraph_thread
+
+    async def _own_keys_proposal(self, whole: ErasureStatus) -> Item | None:
+        """Return the proposal of the own keys that a dry run of a thread's whole agent covers."""
+        names = await _own_keys.describe(self._client, whole)
+        if not names:
+            return None
+        why = f"the agent of thread {whole.agent} also has your application's own keys: {names}"
+        return own_keys_in(whole.agent, why=why)
+
+    async def _why_attributes_are_shared(self, thread: Item) -> str:
+        """Explain why the application would lose data even if only a thread were erased."""
+        for agent_id in thread.agent_ids:
+            if await _own_keys.had_attributes_before_thread(self._client, agent_id):
+                return f"your application's own attributes of {agent_id} would be erased with it"
+        return ""
 
     async def _why_shared(self, item: Item, dry_run: ErasureStatus) -> str:
         """Explain who else would lose data with an item. Only whole threads and agents can say."""
@@ -325,12 +393,21 @@ class Planner:
             return ""
         if item.address.agent_id in self._shared_stores:
             return "it has the Pydantic AI conversations of all users, as release 0.4.0 stored them"
+        if item.kind == "keys" and await self._has_another_thread(item.address.agent_id):
+            return "a new thread has this agent now, and would be erased with these keys"
         # A fork that the erasure skips still loses what it has inherited.
         skipped_forks = [copy.agent for copy in dry_run.remaining if copy.relation == "fork"]
         why = await self._threads.why_shared(item.address.agent_id, [*item.forks, *skipped_forks])
         if not why and dry_run.incomplete:
             return "it has copies that cannot all be examined, which may be someone else's"
         return why
+
+    async def _has_another_thread(self, agent_id: str) -> bool:
+        """Return whether an agent has a thread that the request does not select."""
+        known = self._items.get(only_thread_in(agent_id))
+        if known is not None and known.state == "selected":
+            return False
+        return (await self._threads.history_of(agent_id)).is_thread
 
     # -- What the request has erased ---------------------------------------------------------------
 
@@ -342,7 +419,7 @@ class Planner:
             if self._request.may_store_run_id:
                 erasures.clear()  # The recorded ones include those of this attempt.
             erasures = recorded + erasures
-        latest = {erasure.item: erasure for erasure in erasures}
+        latest = {erasure.item.identity: erasure for erasure in erasures}
         return list(latest.values())
 
     async def _add_erased(self, erasure: Erasure) -> None:
@@ -360,6 +437,8 @@ class Planner:
             self._items[address] = replace(item, state="failed", why=why)
             return
         self._leads.append(_Lead(item, erased_at=erasure.commit_ts))
+        if address.is_thread_only:
+            await self._propose_remaining_own_keys(erasure)
 
         was_written_again = any(copy.relation == "newer" for copy in dry_run.remaining)
         if was_written_again and item.kind not in ("memory", "requests"):
@@ -376,6 +455,14 @@ class Planner:
         why = "what was written there since is not erased" if was_written_again else ""
         self._items[address] = replace(item, state="erased", why=why)
         self._propose_copies(item, dry_run)
+
+    async def _propose_remaining_own_keys(self, erasure: Erasure) -> None:
+        """Propose the keys that the erasure of a thread has left in its agent."""
+        agent = Item("thread", erasure.item.address.widened())
+        with suppress(NotFoundError):
+            whole = await self._dry_run(agent, before=erasure.commit_ts, forks=False, remove=False)
+            if proposal := await self._own_keys_proposal(whole):
+                self._new_proposals.append(proposal)
 
     # -- Proposals ---------------------------------------------------------------------------------
 
@@ -430,24 +517,29 @@ class Planner:
         for copy in dry_run.remaining:
             if relation := _RELATION_DESCRIPTIONS.get(copy.relation):
                 why = f"it is {relation} {item.name}, and may have the same values"
-                self._propose(kind, item.address.in_agent(copy.agent), why=why)
+                self._propose(kind, item.address.widened().in_agent(copy.agent), why=why)
 
     async def _follow_writes(self) -> None:
         """Propose what the new threads wrote, and the threads that wrote the new memories."""
         leads, self._leads = self._leads, []
         threads: dict[str, int | None] = {}
+        whole_agents: set[str] = set()
         for number, lead in enumerate(leads, start=1):
             self._progress(f"Following writes: {number:,} of {len(leads):,}")
             item = lead.item
             if item.address.is_in_store:
                 await self._propose_writers(item, erased_at=lead.erased_at)
-            elif item.kind != "memory" and item.address.is_whole_agent:
+            elif item.kind != "memory" and item.address.covers_thread:
                 for agent_id in item.agent_ids:
                     threads[agent_id] = lead.erased_at
+                if item.address.is_whole_agent:
+                    whole_agents.update(item.agent_ids)
 
         writers = await memories.written_to_store_by(self._client, threads)
         for number, (thread, erased_at) in enumerate(threads.items(), start=1):
             self._progress(f"Finding what threads wrote: {number:,} of {len(threads):,}")
+            if thread not in whole_agents:
+                continue  # Its saver writes no other agent, and the other commits are not its own.
             with self._noting_denial():
                 written = await memories.written_in_commits_of(
                     self._client, thread, erased_at=erased_at
@@ -483,7 +575,7 @@ class Planner:
             if not occurrence.is_erasable or occurrence.is_inherited:
                 continue
             # The requests of a thread that is kept can still be erased.
-            if occurrence.address in (
+            if occurrence.is_covered_by(
                 selected if occurrence.address.is_in_requests else not_erased
             ):
                 continue
@@ -499,21 +591,28 @@ class Planner:
                 why += "; erasing this thread's requests keeps its conversation"
             # If the request has erased it before, the text was written there since.
             self._items.pop(item.address, None)
+            if item.kind == "thread":
+                self._items.pop(only_thread_in(item.address.agent_id), None)
             self._new_proposals.append(replace(item, why=why, state="proposed"))
 
     async def _item_to_erase(self, address: Address) -> Item | None:
         """Return the smallest item whose erasure removes a text that was found at an address.
 
         A thread repeats its messages in many keys, so it goes as a whole, unless the text is in its
-        recorded requests. In any other agent only the key does: the other keys of `crm` or of the
-        store may be other customers'.
+        recorded requests. Otherwise only the key does: the other keys of `crm` or of the store may
+        be other customers', even if someone has used `crm` as the id of a LangGraph thread.
         """
         if address.is_in_requests:
             return requests_of(address.agent_id)
         if not address.is_in_store:
             self._progress(f"Examining {address.agent_id}")
             history = await self._threads.history_of(address.agent_id)
-            if history.is_thread:
+            is_own_key = (
+                history.is_langgraph_thread
+                and bool(address.key)
+                and not address.key.startswith(THREAD_KEYS)
+            )
+            if history.is_thread and not is_own_key:
                 return Item("thread", Address(address.agent_id))
         if address.key:
             return Item("memory", address)
@@ -527,15 +626,13 @@ class Planner:
         for item in self._items.values():
             if _is_selected_container(item):
                 selected_containers.append(item)
-        decided_names = self._request.erase | self._request.keep
 
         for item in proposals:
             if self._is_settled(item):
                 continue
             if any(container.contains(item.address) for container in selected_containers):
                 continue
-            # `--erase memories/u1 --keep memories/u1/invoice` keeps the invoice.
-            name = item.name if item.name in decided_names else item.group
+            name = self._request.decision_name(item)
             if name in self._request.erase:
                 self._progress(f"Examining {item.name}")
                 await self._add_selected(item)
@@ -547,10 +644,12 @@ class Planner:
     def _is_settled(self, proposal: Item) -> bool:
         """Return whether a proposal is about an item that has its state already."""
         known = self._items.get(proposal.address)
+        if known is None and proposal.kind != "keys" and proposal.address.is_whole_agent:
+            known = self._items.get(only_thread_in(proposal.address.agent_id))
         if known is None:
             return False
-        # Only a memory with a readable value is proposed, so an erased one was written again.
-        was_written_again = known.state == "erased" and proposal.kind == "memory"
+        # These are proposed only with a readable value, so an erased one was written again.
+        was_written_again = known.state == "erased" and proposal.kind in ("memory", "keys")
         return not was_written_again
 
     async def _warn_of_other_writers(self) -> None:
@@ -608,7 +707,8 @@ class Planner:
         """Return whether these are proposed requests of a thread that is itself undecided."""
         if item.kind != "requests" or item.state != "proposed":
             return False
-        thread = self._items.get(Address(item.address.agent_id))
+        agent_id = item.address.agent_id
+        thread = self._items.get(only_thread_in(agent_id)) or self._items.get(Address(agent_id))
         return thread is not None and thread.state in ("proposed", "shared")
 
     def _note_unknown(self, text: str) -> None:

@@ -12,10 +12,11 @@ A *plan* (`plan.py`) reads the cluster and gives every item that it finds one st
 Only what is certain is *selected*: the threads that ever had the user (`threads.py`), and the
 memories that the operator names. What is merely likely is *proposed*: memories with the customer's
 id in their name, what the selected threads wrote, the threads that wrote the selected memories
-(`memories.py`), and the copies that forks and merges made. Only the operator moves an item out of
-`proposed` or `shared`. An accepted proposal is selected, so the plan follows its writes in turn,
-until nothing new appears. Beside a filter, a named namespace is certain only if one of its labels
-is the customer's id, and nothing named is certain if another customer's run wrote there.
+(`memories.py`), the copies that forks and merges made, and the application's own keys in the agent
+of a LangGraph thread (`_own_keys.py`). Only the operator moves an item out of `proposed` or
+`shared`. An accepted proposal is selected, so the plan follows its writes in turn, until nothing
+new appears. Beside a filter, a named namespace is certain only if one of its labels is the
+customer's id, and nothing named is certain if another customer's run wrote there.
 
 `forget` erases the selected items that the operator saw in a preview, each only if it is still as
 the plan examined it (`erasing.py`). Otherwise it plans again. Its report does not come from
@@ -71,6 +72,7 @@ from statehouse.forgetting._customer import check, gaps, memories, requests
 from statehouse.forgetting._customer.batch import Batch, Job
 from statehouse.forgetting._customer.erasing import Eraser
 from statehouse.forgetting._customer.model import (
+    OWN_KEYS_GROUP,
     REQUESTS_GROUP,
     UNREADABLE,
     Address,
@@ -80,6 +82,7 @@ from statehouse.forgetting._customer.model import (
     RecordedRequests,
     Report,
     Request,
+    own_keys_in,
     requests_of,
 )
 from statehouse.forgetting._customer.plan import Planner
@@ -262,7 +265,7 @@ class Procedure:
         erased_by_others = Coverage(self._erased)
         occurrences = []
         for occurrence in job.found.occurrences:
-            if occurrence.address not in erased_by_others:
+            if not occurrence.is_covered_by(erased_by_others):
                 occurrences.append(occurrence)
         head = await self._client.head()
         plan = await Planner(self._client, job.request, progress).read(
@@ -327,8 +330,8 @@ class Procedure:
             return
         found = await requests.recorded_by(self._client, job.readers, progress)
         # The requests of the customer's own threads go with those threads.
-        whole_agents = [item for item in to_erase if item.address.is_whole_agent]
-        found = found.without({agent_id for item in whole_agents for agent_id in item.agent_ids})
+        threads = [item for item in to_erase if item.address.covers_thread]
+        found = found.without({agent_id for item in threads for agent_id in item.agent_ids})
         kept = set()
         for thread in (*found.threads, *found.failures):
             if not job.request.keep.isdisjoint([requests_of(thread).name, REQUESTS_GROUP]):
@@ -433,10 +436,10 @@ def _may_depend_on(plan: Report, erased: list[Item]) -> bool:
 
 def _still_selected(items: list[Item], plan: Report) -> list[Item]:
     """Return those of some items that a newer plan selects too, as it has examined them."""
-    addresses = {item.address for item in items}
+    identities = {item.identity for item in items}
     selected = []
     for item in _in_erasure_order(plan):
-        if item.address in addresses and not _kept_names_erased_with(item, plan):
+        if item.identity in identities and not _kept_names_erased_with(item, plan):
             selected.append(item)
     return selected
 
@@ -493,9 +496,12 @@ async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -
 def _unknown_names_to_erase(plan: Report) -> list[str]:
     """Return the names that the request accepts, but that stand for nothing in the plan."""
     # A script accepts a namespace that it names even if this customer has nothing there.
-    known_names = {*plan.request.memories, REQUESTS_GROUP}
+    known_names = {*plan.request.memories, REQUESTS_GROUP, OWN_KEYS_GROUP}
     for item in plan.items:
         known_names.update([item.name, item.group, *item.forks])
+        # Own keys that are accepted go with their thread, and are no item of their own.
+        if item.address.covers_thread:
+            known_names.update(own_keys_in(agent_id).name for agent_id in item.agent_ids)
     chosen_memories = []
     for item in plan.having("selected", "erased"):
         if item.kind == "memory":

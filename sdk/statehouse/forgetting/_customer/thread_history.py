@@ -110,6 +110,11 @@ class ThreadHistory:
         return FRAMEWORK in self.values
 
     @property
+    def is_langgraph_thread(self) -> bool:
+        """Whether LangGraph has ever written the agent as a thread."""
+        return "langgraph" in self.values.get(FRAMEWORK, ())
+
+    @property
     def has_unreadable_run(self) -> bool:
         """Whether the metadata of a checkpoint cannot be read, as when it is encrypted."""
         return any(not run.metadata for run in self.runs)
