@@ -358,7 +358,7 @@ async def test_an_approval_beside_a_failed_task_is_spared(url, is_nested):
         assert await expire(client, plan) == {"refund"}
 
 
-def test_an_erasing_expiry_makes_one_call_for_each_thread(url, monkeypatch):
+def test_an_erasing_expiry_makes_two_calls_for_each_thread(url, monkeypatch):
     with Statehouse(url, namespace=uuid4().hex) as client:
         builder = StateGraph(MessagesState).add_node("bot", lambda _: None).add_edge(START, "bot")
         graph = builder.compile(StatehouseSaver(client))
@@ -373,5 +373,5 @@ def test_an_erasing_expiry_makes_one_call_for_each_thread(url, monkeypatch):
         monkeypatch.setattr(Session, "retry_state", counting)
         plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
         _expiry.expire(client, plan, len, wait_s=0, actor="test", reason="idle")
-        assert 30 < len(calls) < 60
+        assert 60 < len(calls) < 90  # One looks for the application's own keys, and one erases.
         assert client.list_agents() == []
