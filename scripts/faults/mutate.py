@@ -106,9 +106,15 @@ LAYERS = {
         ),
     ),
     "forget": Layer(
-        sources=("sdk/statehouse/forgetting/_api.py", "sdk/statehouse/forgetting/_customer/*.py"),
+        sources=(
+            "sdk/statehouse/forgetting/_api.py",
+            "sdk/statehouse/forgetting/_own_keys.py",
+            "sdk/statehouse/forgetting/_customer/*.py",
+        ),
         tests=(
             "tests/frameworks/test_forget.py",
+            "tests/frameworks/test_forget_lookups.py",
+            "tests/frameworks/test_forget_own_keys.py",
             "tests/frameworks/test_forget_writers.py",
             "tests/frameworks/test_forgetting_api.py",
             "tests/frameworks/test_forget_requests.py",

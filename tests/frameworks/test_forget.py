@@ -982,7 +982,9 @@ def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_proposed(client):
     client.put("origin", "key", "value")
     client.fork("origin", "t")
     chat(client, "t", "u1")
-    assert names(forget_now(client), "proposed") == ["origin"]
+    assert names(forget_now(client, replace(U1, erase=frozenset(["t/*"]))), "proposed") == [
+        "origin"
+    ]
     chat(client, "t", "u2")
     report = forget_now(client, replace(U1, keep=frozenset(["origin"])), wait_s=60)
     assert report.problems == []

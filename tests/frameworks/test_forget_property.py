@@ -299,7 +299,10 @@ def test_a_customers_text_remains_only_where_the_report_says(node_for, seed, cap
 
         # The plan alone, without the search, accounts for every thread that named the user.
         spared = {item["agent_id"] for item in report["shared"] + report["kept"]}
-        for thread in {agent for agent, _ in left if user in history.users.get(agent, ())}:
+        # The application's own keys in a LangGraph thread stay only if the report names them.
+        undecided = {x["agent_id"] for x in report["proposed"] if x["kind"] == "keys"}
+        in_threads = {a for a, key in left if a not in undecided or key.startswith("langgraph/")}
+        for thread in {agent for agent in in_threads if user in history.users.get(agent, ())}:
             assert thread in spared
             assert len(set().union(*map(history.users.get, history.family(thread)))) > 1
         # A thread that has the text and never named a user is listed, or else counted.
