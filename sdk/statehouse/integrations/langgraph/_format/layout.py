@@ -277,6 +277,13 @@ def id_after(time_us: int) -> str:
     return f"{digits[:8]}-{digits[8:12]}-6{digits[12:]}~"
 
 
+def checkpoint_key_of(key: str) -> str:
+    """Return the key of the checkpoint that a pending write follows. A checkpoint's is its own."""
+    if key.startswith(CHECKPOINTS):
+        return key
+    return CHECKPOINTS + key.removeprefix(WRITES).rsplit("/", 2)[0]
+
+
 def is_stop_key(key: str) -> bool:
     """Return whether the key of a pending write is that of an error or an interrupt."""
     return key.endswith(("/-1", "/-3"))

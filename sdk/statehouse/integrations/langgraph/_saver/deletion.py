@@ -8,8 +8,10 @@ A turn, a copy or a crash may come between any two calls. So every deletion foll
   after one of them can therefore be read.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -20,11 +22,12 @@ from statehouse import (
     ConflictError,
     InvalidRequestError,
     NotFoundError,
+    Scan,
 )
-from statehouse.conversations._decoding.tagging import FRAMEWORK
+from statehouse.conversations._decoding.tagging import FRAMEWORK, STATUS
 from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import LostValueError, TrimmedError
-from statehouse.integrations._base.batching import OPERATIONS_MAX
+from statehouse.integrations._base.batching import OPERATIONS_MAX, batches, query_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
@@ -39,7 +42,7 @@ from statehouse.integrations.langgraph._format.layout import (
     WRITES,
     GraphKeys,
 )
-from statehouse.integrations.langgraph._saver import unlisted_deltas
+from statehouse.integrations.langgraph._saver import rewind, unlisted_deltas
 from statehouse.integrations.langgraph._saver.erasure import erase_deleted
 from statehouse.integrations.langgraph._saver.origins import origins_of
 from statehouse.integrations.langgraph._saver.reader import (
@@ -49,9 +52,11 @@ from statehouse.integrations.langgraph._saver.reader import (
 )
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.retagging import retag
+from statehouse.integrations.langgraph._saver.rewind import DELETED_BY, UNDONE_FROM, Change
 from statehouse.integrations.langgraph._saver.tagging import NAME
 
 Begin = Callable[..., AsyncTransaction]
+_Choose = Callable[[], Awaitable[Change]]
 
 _REQUIRED_CHUNKS_MAX: Final = 4000
 """Per commit, out of its 4,096 preconditions."""
@@ -117,11 +122,11 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
         markers = [key for key in keys if key.startswith(NEWEST)]
         checkpoints = [key for key in keys if key.startswith(CHECKPOINTS)]
         values = [key for key in keys if not key.startswith((NEWEST, CHECKPOINTS))]
-        batches = _batches_of(markers + checkpoints + values) or [[]]
-        while len(batches) > 1 and batches[1][0].startswith((NEWEST, CHECKPOINTS)):
-            since = await _deleting(begin(), thread, batches.pop(0), since).commit()
+        commits = _batches_of(markers + checkpoints + values) or [[]]
+        while len(commits) > 1 and commits[1][0].startswith((NEWEST, CHECKPOINTS)):
+            since = await _deleting(begin(), thread, commits.pop(0), since).commit()
         # This commit deletes the last checkpoint.
-        tx = _deleting(begin(), thread, batches[0], since)
+        tx = _deleting(begin(), thread, commits[0], since)
         # With an idempotency key, even an empty commit is made, for a repeat to find.
         has_idempotency_key = tx._mark_step("remove", thread)  # noqa: SLF001  # not public
         if is_listed:
@@ -152,38 +157,58 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
 async def delete_for_runs(
     client: AsyncStatehouse, codec: Codec, begin: Begin, run_ids: Iterable[str], erase: bool = False
 ) -> None:
-    """Delete these runs' checkpoints in all threads, except those that later ones depend on."""
-    keys: dict[str, set[str]] = {}
-    runs: dict[str, set[str]] = {}
+    """Undo these runs in each thread where they are the last, and prune what remains of them."""
+    # A thread's runs go together. One by one, a run would be kept for the sake of the next one.
+    for thread, runs in (await _find_runs(client, run_ids)).items():
+        choices = [
+            partial(rewind.plan, client, thread, runs.ids, runs.start),
+            partial(_unneeded_of_runs, client, codec, thread, runs.checkpoints),
+        ]
+        first, *others = sorted(runs.ids)
+        cause = f"run {first} and {len(others)} more" if others else f"run {first}"
+        await _delete(client, codec, begin, thread, choices, cause, erase=erase, keep_users=False)
+
+
+@dataclass(slots=True)
+class _Runs:
+    """Some runs of one thread: their first commit_ts, their ids and their checkpoints' keys."""
+
+    start: int
+    ids: set[str] = field(default_factory=set)
+    checkpoints: set[str] = field(default_factory=set)
+
+
+async def _find_runs(client: AsyncStatehouse, run_ids: Iterable[str]) -> dict[str, _Runs]:
+    """Return what these runs have committed, by thread."""
+    found: dict[str, _Runs] = {}
     # An empty run id would match all runs.
     for run_id in filter(None, map(str, run_ids)):
-        async for event in client.replay(run_id=run_id, prefix=CHECKPOINTS):
-            for operation in event.operations:
-                if operation.system_change is None:
-                    keys.setdefault(operation.agent_id, set()).add(operation.key)
-                    runs.setdefault(operation.agent_id, set()).add(run_id)
-    # A thread's runs go together. One by one, a run would be kept for the sake of the next one.
-    for thread, run_keys in keys.items():
-        choose = partial(_unneeded_of_runs, client, codec, thread, run_keys)
-        first, *others = sorted(runs[thread])
-        cause = f"run {first} and {len(others)} more" if others else f"run {first}"
-        await _delete(client, codec, begin, thread, choose, cause, erase=erase, keep_users=False)
+        async for event in client.replay(run_id=run_id, prefix=THREAD_KEYS, preview_bytes=0):
+            for operation in rewind.visible_operations(event):
+                runs = found.setdefault(operation.agent_id, _Runs(event.commit_ts))
+                runs.start = min(runs.start, event.commit_ts)
+                runs.ids.add(run_id)
+                if operation.key.startswith(CHECKPOINTS):
+                    runs.checkpoints.add(operation.key)
+    return found
 
 
 async def _unneeded_of_runs(
     client: AsyncStatehouse, codec: Codec, thread: str, run_keys: set[str]
-) -> set[str]:
-    """Return those of some runs' checkpoints that no other checkpoint depends on."""
+) -> Change:
+    """Choose those of some runs' checkpoints that a prune would delete, and no other one needs."""
     # This verified read also covers the thread's events, which the replay did not verify.
+    if not await rewind.existing(client, thread, run_keys):
+        return Change()
+    to_delete = run_keys & (await _unneeded_by_latest(client, codec, thread)).checkpoints
     records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
-    to_delete = run_keys.intersection(record.key for record in records)
     retained = set[str]()
     for record in records:
         graph, _ = GraphKeys.of_checkpoint(thread, record.key)
         parent = graph.checkpoint(record.value["parent"] or "-")
         if parent in to_delete and record.key not in to_delete:
             retained |= await _dependencies(client, codec, graph, record)
-    return to_delete - retained
+    return Change(to_delete - retained)
 
 
 async def prune(
@@ -194,11 +219,11 @@ async def prune(
     As in the PostgreSQL saver, a subgraph call is deleted with the checkpoint that it started from.
     """
     choose = partial(_unneeded_by_latest, client, codec, thread)
-    await _delete(client, codec, begin, thread, choose, "pruning", erase=erase, keep_users=True)
+    await _delete(client, codec, begin, thread, [choose], "pruning", erase=erase, keep_users=True)
 
 
-async def _unneeded_by_latest(client: AsyncStatehouse, codec: Codec, thread: str) -> set[str]:
-    """Return the checkpoints that `prune` deletes."""
+async def _unneeded_by_latest(client: AsyncStatehouse, codec: Codec, thread: str) -> Change:
+    """Choose the checkpoints that `prune` deletes."""
     keys = dict.fromkeys(await client.list_keys(thread, prefix=CHECKPOINTS))
     # The keys are sorted, so each graph's latest checkpoint wins.
     newest = {GraphKeys.of_checkpoint(thread, key)[0]: key for key in keys}
@@ -219,7 +244,7 @@ async def _unneeded_by_latest(client: AsyncStatehouse, codec: Codec, thread: str
         ):
             continue
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
-    return set(keys) - retained
+    return Change(set(keys) - retained)
 
 
 async def _dependencies(
@@ -239,41 +264,39 @@ async def _delete(
     codec: Codec,
     begin: Begin,
     thread: str,
-    choose: Callable[[], Awaitable[set[str]]],
+    choices: Sequence[_Choose],
     cause: str,
     *,
     erase: bool,
     keep_users: bool,
 ) -> None:
-    """Delete the checkpoints whose keys `choose` returns. After a conflict, it is called again."""
-    begin_deletion = partial(begin, client, thread, reason=f"deleted by {cause}")
-    commits = 0
+    """Make the change that each of `choices` returns. After a conflict, it is called again."""
+    begin_deletion = partial(begin, client, thread, reason=DELETED_BY + cause)
+    commits, needs_retagging = 0, False
 
-    async def attempt() -> None:
-        nonlocal commits
+    async def attempt(choose: _Choose) -> None:
+        nonlocal commits, needs_retagging
         since = await _now(client, thread)
         try:
-            steps = await _plan(client, codec, thread, await choose())
-        except LostValueError as error:
+            change = await choose()
+            steps = await _plan(client, codec, thread, change)
+        except (LostValueError, TrimmedError) as error:
             done = "Some of them were deleted" if commits else "Nothing of it was deleted"
             raise InvalidRequestError(
                 f"without these checkpoints, thread {thread!r} would go back to one that was"
                 f" trimmed, pruned or erased, and could no longer be read. {done}. To remove"
                 " messages, use update_state, or delete the whole thread"
             ) from error
-        for keys, needed_chunks in steps:
-            tx = _deleting(begin_deletion(), thread, keys, since)
-            # Trimming does not change the thread, so it needs conditions of its own. If there are
-            # too many chunks, the oldest stand for all, because retention trims those first.
-            for commit_ts, key in sorted(needed_chunks)[:_REQUIRED_CHUNKS_MAX]:
-                name = KEPT_CHUNKS + key.removeprefix(CHANNELS)
-                tx.require(thread, name, unchanged_since=commit_ts)
+        for step in steps:
+            tx = _transaction_of(begin_deletion, thread, change, step, since)
             since = await tx.commit()
             commits += 1
+            needs_retagging |= change.status is None
 
     try:
-        await retry_conflicts(client, attempt)
-        if commits:
+        for choose in choices:
+            await retry_conflicts(client, partial(attempt, choose))
+        if needs_retagging:
             await retag(client, codec, begin_deletion, thread, keep_users=keep_users)
         if erase:
             await erase_deleted(client, codec, begin, thread)
@@ -290,33 +313,54 @@ class _Step(NamedTuple):
     """One commit of a deletion.
 
     Attributes:
-        keys: The keys that it deletes.
+        keys: The keys that it deletes, or puts back.
         needed_chunks: The chunks of the checkpoints that it makes the latest of their graphs.
+        is_last: Whether it completes the change.
     """
 
     keys: list[str]
     needed_chunks: list[_Chunk]
+    is_last: bool
 
 
-async def _plan(
-    client: AsyncStatehouse, codec: Codec, thread: str, checkpoints: set[str]
-) -> list[_Step]:
-    """Return the commits that delete checkpoints and all that belongs to them.
+def _transaction_of(
+    begin: Begin, thread: str, change: Change, step: _Step, since: int
+) -> AsyncTransaction:
+    """Return a step's transaction, which fails if the thread has changed after `since`."""
+    completes_rewind = step.is_last and change.undone_from
+    tx = begin(extra={UNDONE_FROM: str(change.undone_from)} if completes_rewind else None)
+    restored = {key: value for key in step.keys if (value := change.writes.get(key))}
+    _deleting(tx, thread, [key for key in step.keys if key not in restored], since)
+    for key, value in restored.items():
+        tx.write(thread, key, value)
+    if completes_rewind and change.status is not None:
+        tx.update_attributes(thread, set={STATUS: change.status})
+    # Trimming does not change the thread, so it needs conditions of its own. If there are too many
+    # chunks, the oldest stand for all, because retention trims those first.
+    for commit_ts, key in sorted(step.needed_chunks)[:_REQUIRED_CHUNKS_MAX]:
+        tx.require(thread, KEPT_CHUNKS + key.removeprefix(CHANNELS), unchanged_since=commit_ts)
+    return tx
+
+
+async def _plan(client: AsyncStatehouse, codec: Codec, thread: str, change: Change) -> list[_Step]:
+    """Return the commits that make a change, and delete all that belongs to its checkpoints.
 
     Raises:
         LostValueError: After one of them, a graph's latest checkpoint could not be read.
     """
-    if not checkpoints:
+    checkpoints = change.checkpoints
+    if not checkpoints and not change.writes:
         return []
-    stored: dict[GraphKeys, list[str]] = {}
-    for key in await client.list_keys(thread, prefix=CHECKPOINTS):
-        stored.setdefault(GraphKeys.of_checkpoint(thread, key)[0], []).append(key)
+    stored = await _last_checkpoints(client, thread, checkpoints)
     keys = await _current_values_of(client, thread, stored, checkpoints)
     # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
     keys += await client.list_keys(thread, prefix=REQUESTS)
     groups = [[key] for key in keys] + await _with_pending_writes(client, thread, checkpoints)
+    # With the oldest checkpoint, so that its parent is never the latest with the runs' writes.
+    oldest = groups.pop() if groups else []
+    commits = _pack([*groups, [*oldest, *change.writes]])
     steps, deleted = [], set[str]()
-    for batch in _pack(groups):
+    for batch in commits:
         deleted.update(batch)
         needed = []
         for graph, graph_keys in stored.items():
@@ -326,8 +370,26 @@ async def _plan(
             # A graph that loses all its checkpoints is no longer read.
             if has_new_latest and not checkpoints.issuperset(graph_keys):
                 needed += await _chunks_to_keep(client, codec, graph, graph_keys[-1])
-        steps.append(_Step(batch, needed))
+        steps.append(_Step(batch, needed, is_last=batch is commits[-1]))
     return steps
+
+
+async def _last_checkpoints(
+    client: AsyncStatehouse, thread: str, checkpoints: set[str]
+) -> dict[GraphKeys, list[str]]:
+    """Return the last keys of each graph of these checkpoints, back to one that remains, if any."""
+    counts = Counter(GraphKeys.of_checkpoint(thread, key)[0] for key in sorted(checkpoints))
+    scans = [Scan(thread, graph.checkpoints, n + 1, reverse=True) for graph, n in counts.items()]
+    return dict(zip(counts, await _keys_of(client, scans), strict=True))
+
+
+async def _keys_of(client: AsyncStatehouse, scans: list[Scan]) -> list[list[str]]:
+    """Return the sorted keys that each scan finds, in as few calls as possible."""
+    keys = []
+    for batch in batches(scans, query_bytes):
+        for rows in await client.read(*batch, preview_bytes=0):
+            keys.append(sorted(row.key for row in rows))
+    return keys
 
 
 async def _current_values_of(
@@ -340,17 +402,16 @@ async def _current_values_of(
     to reuse them: the values may be too large to be stored again.
     """
     markers, chunks = [], []
-    for newest in await client.scan_prefix(thread, NEWEST):
-        key = f"{CHECKPOINTS}{newest.key.removeprefix(NEWEST)}/{newest.value}"
-        if key not in checkpoints:
+    for graph, graph_keys in stored.items():
+        newest: Any = await client.get_state(thread, graph.newest)
+        if not newest.exists or graph.checkpoint(newest.value) not in checkpoints:
             continue
-        graph, _ = GraphKeys.of_checkpoint(thread, key)
         remaining_at = 0
-        if remaining := set(stored.get(graph, ())) - checkpoints:
+        if remaining := set(graph_keys) - checkpoints:
             record = await client.get_state(thread, max(remaining), preview_bytes=0)
             remaining_at = record.commit_ts
         rows = await client.scan_prefix(thread, graph.channels, preview_bytes=0)
-        markers.append(newest.key)
+        markers.append(graph.newest)
         chunks += [row.key for row in rows if row.commit_ts > remaining_at]
     # Readers trust a graph's current chunks for as long as its `NEWEST` key exists.
     return markers + chunks
@@ -360,14 +421,12 @@ async def _with_pending_writes(
     client: AsyncStatehouse, thread: str, checkpoints: set[str]
 ) -> list[list[str]]:
     """Return the keys of each checkpoint's pending writes and of its record, children first."""
-    writes: dict[str, list[str]] = {}
-    for key in await client.list_keys(thread, prefix=WRITES):
-        ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
-        writes.setdefault(f"{CHECKPOINTS}{ns}/{checkpoint_id}", []).append(key)
     # Ids increase over time, also from a checkpoint to those of the subgraphs that it calls.
     children_first = sorted(checkpoints, key=lambda key: key.rpartition("/")[2], reverse=True)
+    scans = [Scan(thread, f"{WRITES}{key.removeprefix(CHECKPOINTS)}/") for key in children_first]
+    writes = await _keys_of(client, scans)
     # The record goes last, because a retry finds the remaining work through it.
-    return [[*writes.get(key, ()), key] for key in children_first]
+    return [[*keys, key] for key, keys in zip(children_first, writes, strict=True)]
 
 
 async def _chunks_to_keep(
@@ -423,14 +482,14 @@ def _deleting(
 
 def _pack(groups: Iterable[list[str]]) -> list[list[str]]:
     """Divide groups of keys among commits, in order. A group is split only if it exceeds one."""
-    batches: list[list[str]] = []
+    commits: list[list[str]] = []
     for group in groups:
         for part in _batches_of(group):
-            if batches and len(batches[-1]) + len(part) <= OPERATIONS_MAX:
-                batches[-1] += part
+            if commits and len(commits[-1]) + len(part) <= OPERATIONS_MAX:
+                commits[-1] += part
             else:
-                batches.append(part)
-    return batches
+                commits.append(part)
+    return commits
 
 
 def _batches_of(keys: list[str]) -> list[list[str]]:

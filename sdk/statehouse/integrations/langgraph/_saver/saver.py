@@ -487,8 +487,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                 await recorder.add_traceback(task_id, written[ERROR])
         add_requests = recorder.add_to if recorder else no_tag
 
+        # A rollback finds a run's writes by this id, also those that follow another's checkpoint.
+        run_id = str(get_checkpoint_metadata(config, {}).get("run_id") or "")
+
         def begin() -> AsyncTransaction:
-            tx = self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
+            tx = self._begin(client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra)
             with_callers(fence, run).add_to(tx)
             return tx
 
@@ -805,7 +808,12 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await self._delete_thread(self._client, thread_id)
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        """Delete the checkpoints of runs, except those that later ones depend on.
+        """Roll back a thread's last runs, or prune the checkpoints of earlier ones.
+
+        After a rollback, the thread is as if those runs had never started: it has its earlier
+        state, and asks the questions that were waiting then. Deleting an earlier run changes no
+        graph's latest checkpoint, so later states keep its messages. A repeat undoes only what the
+        runs have stored since. The store's memories stay.
 
         Args:
             run_ids: The runs, in any order and of any threads. The threads are handled one after

@@ -1,0 +1,223 @@
+"""Finds the change that takes a thread back to the commit before its last runs.
+
+Deleting a run's checkpoints is not enough. A run also adds pending writes to the checkpoint that it
+starts from, and overwrites the question and the answers there. But checkpoints and pending writes
+are all that LangGraph sees. So once both are as they were before the runs' first commit, the runs
+never happened, whatever they did. Channels need no restoring, because a checkpoint reads them as of
+its own commit. See docs/design/integrations.md#rolling-back-a-run.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from statehouse import AsyncStatehouse, ReplayEvent
+from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse.conversations._decoding.tagging import STATUS
+from statehouse.conversations.model import IMPORT_REASON
+from statehouse.errors import AgentNotFoundError, LostValueError, TrimmedError
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    THREAD_KEYS,
+    WRITES,
+    GraphKeys,
+    checkpoint_key_of,
+)
+from statehouse.models.events import Operation
+
+DELETED_BY: Final = "deleted by "
+"""Begins the reason of each commit of a prune or a rollback."""
+
+UNDONE_FROM: Final = "undone_from"
+"""In the `extra` metadata of a rewind's last commit: the first commit that it has undone."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What a deletion does to a thread. Only a rewind has more than `checkpoints`.
+
+    Attributes:
+        checkpoints: The keys of the checkpoints to delete, with their pending writes.
+        writes: The pending writes of other checkpoints to put back, by key. None deletes one.
+        undone_from: The first commit that it undoes.
+        status: The thread's earlier status, if that is the only attribute that needs restoring.
+    """
+
+    checkpoints: set[str] = field(default_factory=set)
+    writes: Mapping[str, bytes | None] = field(default_factory=dict)
+    undone_from: int = 0
+    status: list[str] | None = None
+
+
+async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int) -> Change:
+    """Return the change that undoes what these runs have committed since any other turn.
+
+    `start` is their first commit in the thread.
+
+    Raises:
+        LostValueError: The state before them was pruned or erased.
+        TrimmedError: Retention has trimmed it, or the commits that lead back to it.
+    """
+    events = await _events_since(client, thread, runs, start)
+    undone = _last_commits(events, runs)
+    if not undone:
+        return Change()
+    first = undone[0]
+    first_writes = _first_writes(undone)
+    created = {key for key, (_, operation) in first_writes.items() if _is_creation(operation)}
+    live = await existing(client, thread, first_writes)
+
+    graphs = {GraphKeys.of_checkpoint(thread, checkpoint_key_of(key))[0] for key in first_writes}
+    await _check_not_pruned(client, graphs, events[events.index(first) :], created)
+
+    checkpoints = {key for key in created & live if key.startswith(CHECKPOINTS)}
+    writes: dict[str, bytes | None] = {}
+    for key, (commit_ts, _) in first_writes.items():
+        if key.startswith(WRITES) and key in live and checkpoint_key_of(key) not in checkpoints:
+            is_new = key in created
+            writes[key] = None if is_new else await _value_before(client, thread, key, commit_ts)
+    status = await _status_before(client, thread, first.commit_ts)
+    return Change(checkpoints, writes, first.commit_ts, status)
+
+
+async def existing(client: AsyncStatehouse, thread: str, keys: Iterable[str]) -> set[str]:
+    """Return those of a thread's keys that have a value."""
+    found = set[str]()
+    for batch in batches(keys, len):
+        rows = await client.get_many(thread, batch, preview_bytes=0)
+        found.update(key for key, row in rows.items() if row.exists)
+    return found
+
+
+# -- Which commits to undo
+
+
+async def _events_since(
+    client: AsyncStatehouse, thread: str, runs: set[str], start: int
+) -> list[ReplayEvent]:
+    """Return the commits of checkpoints and pending writes from `start` on, in the turns' order.
+
+    If retention has left gaps in them, this returns none, or raises if the runs are the last.
+    """
+    try:
+        # A copy may have taken the id of the thread that the runs wrote.
+        start = max(start, (await client.lineage(thread, forks=False)).removed_at + 1)
+    except AgentNotFoundError:
+        return []
+
+    async def read(start_ts: int | None) -> list[ReplayEvent]:
+        replay = client.replay(
+            thread, start_ts, prefix=THREAD_KEYS, with_before=True, preview_bytes=0
+        )
+        events = [event async for event in replay if event.commit_ts >= start]
+        return sorted(filter(visible_operations, events), key=_turn_order)
+
+    try:
+        return await read(start)
+    except TrimmedError:
+        if _last_commits(await read(None), runs):
+            raise
+        return []
+
+
+def visible_operations(event: ReplayEvent) -> list[Operation]:
+    """Return the operations on what LangGraph sees."""
+    return [each for each in event.operations if each.key.startswith((CHECKPOINTS, WRITES))]
+
+
+def _turn_order(event: ReplayEvent) -> tuple[bool, str]:
+    """Keep the order of commits, except an import's: that copies one subgraph after another."""
+    if event.metadata.reason != IMPORT_REASON:
+        return True, ""
+    checkpoints = [checkpoint_key_of(operation.key) for operation in visible_operations(event)]
+    return False, max(key.rpartition("/")[2] for key in checkpoints)
+
+
+def _last_commits(events: list[ReplayEvent], runs: set[str]) -> list[ReplayEvent]:
+    """Return the runs' commits that no other turn has followed, oldest first."""
+    undone: list[ReplayEvent] = []
+    newest_first = reversed(events)
+    for event in newest_first:
+        metadata = event.metadata
+        if UNDONE_FROM in metadata.extra:
+            # What an earlier rewind has undone never happened. So a repeat finds nothing to do.
+            for earlier in newest_first:
+                if str(earlier.commit_ts) == metadata.extra[UNDONE_FROM]:
+                    break
+        elif metadata.reason.startswith((DELETED_BY, AFTER_REWRITE)):
+            continue
+        elif metadata.run_id in runs or _is_unnamed_write(event):
+            undone.append(event)
+        else:
+            break
+    while undone and _is_unnamed_write(undone[-1]):
+        undone.pop()
+    return undone[::-1]
+
+
+def _is_unnamed_write(event: ReplayEvent) -> bool:
+    """Return whether a commit has only pending writes, and no run id.
+
+    Clients up to 0.12.0 and LangGraph.js store all of them so. They count for the preceding run.
+    """
+    has_checkpoint = any(operation.key.startswith(CHECKPOINTS) for operation in event.operations)
+    return not event.metadata.run_id and not has_checkpoint
+
+
+# -- What was there before
+
+
+def _first_writes(events: list[ReplayEvent]) -> dict[str, tuple[int, Operation]]:
+    """Return the first commit_ts and operation of each checkpoint and pending write, by key."""
+    first: dict[str, tuple[int, Operation]] = {}
+    for event in events:
+        for operation in visible_operations(event):
+            first.setdefault(operation.key, (event.commit_ts, operation))
+    return first
+
+
+def _is_creation(operation: Operation) -> bool:
+    """Return whether the key had no value before, not even one that is now unreadable."""
+    before = operation.before
+    return before is None or not (before.exists or before.erased or before.trimmed)
+
+
+async def _check_not_pruned(
+    client: AsyncStatehouse, graphs: set[GraphKeys], events: list[ReplayEvent], created: set[str]
+) -> None:
+    """Raise LostValueError if `events` delete the checkpoint that was a graph's latest before them.
+
+    `created` has the keys that the runs have added.
+    """
+    older = {key for key, (_, first) in _first_writes(events).items() if not _is_creation(first)}
+    deleted = {each.key for event in events for each in event.operations if each.deleted}
+    for graph in graphs:
+        pruned = [key for key in older & deleted if key.startswith(graph.checkpoints)]
+        if not pruned:
+            continue
+        later = await client.list_keys(graph.thread, prefix=graph.checkpoints, after=max(pruned))
+        if created.issuperset(later):
+            raise LostValueError(f"thread {graph.thread}: {max(pruned)} was pruned")
+
+
+async def _value_before(client: AsyncStatehouse, thread: str, key: str, commit_ts: int) -> bytes:
+    # Once it is written again, nothing would show that the old version had been tampered with.
+    row = await client.get_state(thread, key, at=commit_ts - 1, verified=True)
+    if not row.exists:
+        raise LostValueError(f"thread {thread}: the earlier value of {key} was erased")
+    value: bytes = row.value
+    return value
+
+
+async def _status_before(client: AsyncStatehouse, thread: str, commit_ts: int) -> list[str] | None:
+    """Return `Change.status`. It spares the usual rollback a read of all checkpoints."""
+    with suppress(TrimmedError):
+        earlier = await client.get_attributes(thread, at=commit_ts - 1)
+        present = await client.get_attributes(thread)
+        status = earlier.pop(STATUS, [])
+        present.pop(STATUS, None)
+        if earlier == present:
+            return status
+    return None
