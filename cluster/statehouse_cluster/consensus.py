@@ -20,6 +20,7 @@ from typing import TypeVar
 
 from statehouse_cluster.interfaces import (
     AddProgress,
+    ClockOffset,
     Deliver,
     Member,
     MembershipRejectedError,
@@ -119,9 +120,9 @@ class Consensus:
                 return replace(status, ready=False)
         return status
 
-    def clocks_ahead_s(self) -> dict[str, float]:
-        """Return how far each follower's wall clock is ahead of this leader's, in seconds."""
-        return {} if self._components is None else self._components.raft.clocks_ahead_s()
+    def clock_offsets(self) -> dict[str, ClockOffset]:
+        """Return how far each follower's wall clock is ahead of this leader's."""
+        return {} if self._components is None else self._components.raft.clock_offsets()
 
     def leader_silent_s(self) -> float:
         """Return the seconds since this node last had a live leader, or infinity if never."""

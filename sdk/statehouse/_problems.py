@@ -313,7 +313,7 @@ def _reported_by_leader(leader: NodeStatus, survey: Survey) -> Iterator[Problem]
         message = f"writes are rejected, reads continue: {leader.write_rejection}"
         yield Problem("error", "", "writes are rejected", message, _DISK_FULL)
     if leader.expiry_fault:
-        summary = "TTL expiry has stopped"
+        summary = "the clock may be wrong"
         yield Problem("warning", leader.name, summary, leader.expiry_fault, _EXPIRY_STOPPED)
     age_s = leader.retention_pass_age_s
     if age_s is not None and age_s > _RETENTION_PASS_AGE_S_MAX:

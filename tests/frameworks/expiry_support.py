@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
 from statehouse.forgetting import _expiry
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving
@@ -44,8 +44,8 @@ async def expire(client, plan):
 
 def retention_runner(tmp_path, monkeypatch):
     """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later."""
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     ahead_us = 0
 
     async def trim(client):

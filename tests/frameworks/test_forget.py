@@ -38,7 +38,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._saver import retagging
 from statehouse.models import Grant
 from statehouse.testing import LocalCluster
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import (
     AsyncStatehouse,
@@ -1016,8 +1016,8 @@ def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
 
 @pytest.mark.extended
 async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypatch):
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     ahead_us = 0
     async with (
         serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,

@@ -21,7 +21,7 @@ from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import memory_managers
 from statehouse.models import Grant
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import Statehouse, ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
@@ -357,8 +357,8 @@ def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, c
 
 @pytest.mark.parametrize("how", ["delete", "forget"])
 async def test_retention_does_not_blur_a_deletion_and_an_erasure(tmp_path, monkeypatch, how):
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     ahead_us, contexts = 0, []
 
     def scenario(address):

@@ -40,8 +40,8 @@ def advance():
     for _ in open(0, "rb", buffering=0):
         ahead_ns += 2 * 24 * 3600 * 10**9
 
-from statehouse_server.node import retention
-retention._POLL_S, retention._PAUSE_AFTER_JUMP_S = 0.05, 0.0
+from statehouse_server.node import clock_jumps, retention
+retention._POLL_S, clock_jumps._DISTRUST_US = 0.05, 0
 threading.Thread(target=advance, daemon=True).start()
 runpy.run_module("statehouse_server", run_name="__main__")
 """

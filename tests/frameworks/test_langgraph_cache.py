@@ -33,7 +33,7 @@ from statehouse.integrations.langgraph._saver import deltas, message_lists
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.models import Grant
 from statehouse.testing import LocalCluster
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import (
     AsyncStatehouse,
@@ -295,8 +295,8 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch):
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     return Clock()
 
 

@@ -15,7 +15,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import tagging
 from statehouse.models import Grant
 from statehouse.models.events import AttributesChange
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks.thread_search_support import (
@@ -236,8 +236,8 @@ def test_a_limited_user_writes_and_finds_only_their_own_threads(secure_cluster):
 
 
 async def test_retention_keeps_the_metadata_and_status(tmp_path, monkeypatch):
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
+    monkeypatch.setattr(retention, "_POLL_S", 0.01)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     ahead_us = 0
     async with (
         serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,

@@ -10,6 +10,7 @@ import dataclasses
 
 from statehouse_cluster.interfaces import (
     AddProgress,
+    ClockOffset,
     Entry,
     Member,
     MembershipRejectedError,
@@ -79,8 +80,8 @@ class FakeConsensus:
     def stalled_s(self):
         return 0.0
 
-    def clocks_ahead_s(self):
-        return self.clocks_ahead
+    def clock_offsets(self):
+        return {name: ClockOffset(ahead_s, ahead_s) for name, ahead_s in self.clocks_ahead.items()}
 
     def _propose(self, command, waiter):
         self.proposed += 1

@@ -198,7 +198,7 @@ async def serving(directory, now_us=_now_us, certificates=None, port=0):
     node = Node(settings, files.store, consensus=FakeConsensus, on_fatal=faults.append)
     served = ServedNode(node, server, FakeConsensus.last, port)
     served.files = files
-    await server.start(node, "1.2.3", "abc", now_us=now_us)
+    await server.start(node, "1.2.3", "abc", now_us=node.clock.now_us)
     node.start()
     while not node.is_leader():
         await asyncio.sleep(0)

@@ -19,8 +19,8 @@ _SHIFTED_DAEMON_SCRIPT = """
 import mmap, os, runpy, struct, sys, time
 offset, real_time_ns = mmap.mmap(os.open(sys.argv.pop(1), os.O_RDWR), 8), time.time_ns
 time.time_ns = lambda: real_time_ns() + struct.unpack("q", offset)[0]
-from statehouse_server.node import retention
-retention._POLL_S, retention._PAUSE_AFTER_JUMP_S = 0.1, 0.0
+from statehouse_server.node import clock_jumps, retention
+retention._POLL_S, clock_jumps._DISTRUST_US = 0.1, 0
 runpy.run_module("statehouse_server", run_name="__main__")
 """
 

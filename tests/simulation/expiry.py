@@ -7,7 +7,8 @@ from statehouse_cluster.raft.node import RaftNode
 from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.model import Submission
-from statehouse_server.node.expiry import LeaseClock, clock_problem
+from statehouse_server.node.clock import skew_problem
+from statehouse_server.node.expiry import LeaseClock
 
 from tests.simulation.interfaces import Node
 
@@ -43,7 +44,7 @@ class SimulatedExpiry:
             due = takewhile(lambda value: value.number <= now_us, view.timers.expiries())
             values = list(islice(due, limits.EXPIRATIONS_MAX))
         voters = sorted(raft.configuration().names)
-        if values and not clock_problem(raft.name, voters, raft.clocks_ahead_s()):
+        if values and not skew_problem(raft.name, voters, raft.clock_offsets()):
             expirations += values
         if expirations:
             command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(expirations)))

@@ -139,6 +139,16 @@ class LeaderReads:
         """The round number for outgoing appends."""
         return self._index.round
 
+    @property
+    def last_read_round(self) -> int:
+        """The latest round for which reads wait, or have waited."""
+        return self._index.last_read_round
+
+    def start_empty_round(self) -> int:
+        """Start a round that only appends carry, and return its number."""
+        with self._lock:
+            return self._index.start_empty_round()
+
     def begin_term(self, term: int) -> None:
         """Start counting rounds anew, after `drain`. Call `set_voters` next."""
         with self._lock:

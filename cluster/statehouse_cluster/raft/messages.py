@@ -46,7 +46,7 @@ class AppendResponse(_Envelope):
     x_has_disk_space: bool
     """Whether the follower's free disk space is at least the reserve."""
     x_clock_us: int
-    """The follower's wall clock, used only to report clock skew."""
+    """The follower's wall clock. See clock_samples.py."""
 
 
 class RequestVote(_Envelope):

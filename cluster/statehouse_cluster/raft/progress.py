@@ -4,6 +4,8 @@ import math
 from dataclasses import dataclass
 from typing import Any, Final
 
+from statehouse_cluster.raft.clock_samples import ClockSample
+
 
 @dataclass(slots=True)
 class Progress:
@@ -41,8 +43,8 @@ class Progress:
     has_disk_space: bool = True
     """Whether the last response reported free disk space of at least the reserve."""
 
-    clock_sample: tuple[float, int] | None = None
-    """Our monotonic time and the follower's wall clock in microseconds, at its last response.
+    clock_sample: ClockSample | None = None
+    """The follower's wall clock at its last response.
 
     Replaced as a whole, because other threads read it. No Raft decision depends on it.
     """

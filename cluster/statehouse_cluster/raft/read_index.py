@@ -32,6 +32,8 @@ class ReadIndex:
         """The other voters by UUID, because names can be reused."""
         self.round = 0
         """The round number on outgoing messages."""
+        self.last_read_round = 0
+        """The latest round that has reads."""
         self._queued: list[Waiter] = []
         self._batches: list[_Batch] = []
         self._acked_rounds: dict[str, int] = {}
@@ -52,9 +54,15 @@ class ReadIndex:
         if not self._queued:
             return False
         self.round += 1
+        self.last_read_round = self.round
         self._batches.append(_Batch(self.round, commit_index, self._queued))
         self._queued = []
         return True
+
+    def start_empty_round(self) -> int:
+        """Start a round without reads, and return its number. Its echo confirms earlier rounds."""
+        self.round += 1
+        return self.round
 
     def acknowledge(self, uuid: str, term: int, round_number: int) -> None:
         """Record that a peer was in `term` after it received this round of that term."""

@@ -174,7 +174,7 @@ class StatusResponse(_message.Message):
     erased_through: _builtins.int
     """Erasures up to this commit_ts have been physically removed from this node's files."""
     expiry_fault: _builtins.str
-    """Reported by the leader only: why TTL expiry is currently stalled."""
+    """Reported by the leader only: why it distrusts its clock, and which deletions that delays."""
     epoch: _builtins.int
     """The first component of fencing tokens. 0 until a restore or a recovery raises it."""
     restored_from: _builtins.str

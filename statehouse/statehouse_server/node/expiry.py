@@ -8,11 +8,8 @@ import asyncio
 import contextlib
 import heapq
 from collections import Counter, deque
-from collections.abc import Collection, Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Sequence
 from typing import Final
-
-from statehouse_cluster.consensus import Consensus
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.timers import LeaseRow, decode_lease
@@ -20,15 +17,13 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.async_bridge import start_work
+from statehouse_server.node.clock import ClusterClock
 from statehouse_server.node.expiry_backlog import ExpiryBacklog, ExpiryPace
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 from statehouse_server.ticks import next_tick
 
-CLOCK_DIFFERENCE_S_MAX: Final = 5.0
-"""Values expire only while the leader's clock is within this skew of a quorum's."""
-_CLOCK_LEAD_S_MAX: Final = 3600.0
 _POLL_S: Final = 0.5
 """How often the leader polls for new timers. The minimum TTL is one second."""
 _STALL_S: Final = 1.0
@@ -97,57 +92,13 @@ class LeaseClock:
         return min(_POLL_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _POLL_S
 
 
-def clock_lead_us(ahead_s: Collection[float]) -> int:
-    """Return how far the leader's clock is ahead of the median, or 0 if at most an hour.
-
-    Commit times never go backwards: one commit dated next month affects all commits for a month.
-    `ahead_s` is how far each other member's clock is ahead of the leader's.
-    """
-    clocks_s = sorted([0.0, *ahead_s])
-    median_s = clocks_s[(len(clocks_s) - 1) // 2]
-    return int(-median_s * 1e6) if median_s < -_CLOCK_LEAD_S_MAX else 0
-
-
-def future_timestamp_problem(name: str, ahead_s: float) -> str:
-    """Describe the problem if the last commit is dated after the leader's clock, or return ""."""
-    if ahead_s <= CLOCK_DIFFERENCE_S_MAX:
-        return ""
-    return (
-        f"the last commit is dated {timedelta(seconds=int(ahead_s))} later than the clock of "
-        f"{name}, because a clock was wrong: until then, commits get that timestamp, no history is "
-        "trimmed, and new values with a TTL expire late"
-    )
-
-
-def clock_problem(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) -> str:
-    """Describe the clock skew that stops values from expiring, or return "".
-
-    `ahead_s` is how far each other member's clock is ahead of the leader's, where known.
-    """
-    others = [voter for voter in voters if voter != name]
-    skewed = [voter for voter in others if abs(ahead_s.get(voter, 1e9)) > CLOCK_DIFFERENCE_S_MAX]
-    if 2 * (len(others) - len(skewed) + 1) > len(others) + 1:
-        return ""
-    clocks = [
-        f"{voter} is {ahead_s[voter]:+.1f} s away"
-        if voter in ahead_s
-        else f"{voter} does not respond"
-        for voter in skewed
-    ]
-    return (
-        f"values do not expire: the clock of the leader {name} is more than "
-        f"{CLOCK_DIFFERENCE_S_MAX:g} s from those of a quorum ({', '.join(clocks)}); synchronize "
-        "the clocks"
-    )
-
-
 class ExpiryWorker:
     """Proposes expirations while this node is the leader."""
 
-    def __init__(self, node: WorkerHost, store: StateStore, consensus: Consensus) -> None:
+    def __init__(self, node: WorkerHost, store: StateStore, clock: ClusterClock) -> None:
         self._node = node
         self._store = store
-        self._consensus = consensus
+        self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._renewals: deque[tuple[bytes, LeaseRow | None, float]] = deque()
         self._leases = LeaseClock()
@@ -159,7 +110,6 @@ class ExpiryWorker:
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
         """Callers waiting for a lease to be released, by lease key."""
         store.on_leases(self._record_changes)
-        store.correct_clock(lambda: clock_lead_us(consensus.clocks_ahead_s().values()))
 
     def set_leading(self, *, is_leader: bool) -> None:
         """Start on gaining leadership, and stop on losing it."""
@@ -213,20 +163,6 @@ class ExpiryWorker:
     def backlog_of(self, user: str) -> int:
         """Return the number of the user's values that are past their TTL. Only the leader knows."""
         return self._backlog.counts[user]
-
-    def fault(self) -> str:
-        """Describe the clock problem that delays expiry and retention on this leader, if any."""
-        status = self._consensus.status()
-        ahead_us = self._store.head.committed_at_us - self._store.now_us()
-        return self._clock_problem() or status.ready * future_timestamp_problem(
-            status.name, ahead_us / 1e6
-        )
-
-    def _clock_problem(self) -> str:
-        status = self._consensus.status()
-        voters = [member.name for member in status.members if member.voter]
-        ahead_s = self._consensus.clocks_ahead_s()
-        return clock_problem(status.name, voters, ahead_s) if status.ready else ""
 
     async def wait_for_end(self, key: bytes, timeout_s: float) -> bool:
         """Wait until the current lease is released or leadership is lost. False on timeout."""
@@ -285,7 +221,7 @@ class ExpiryWorker:
                 values = await self._backlog.next_batch(view.timers, self._store.now_us(), count)
             # Leases first, because clients may be waiting for them.
             has_progress = bool(leases) and await self._propose(leases)
-            if values and not self._clock_problem():
+            if values and not self._clock.skew_problem():
                 has_progress |= await self._propose(values)
             now_s = self._loop.time()
             pace.record_round(now_s - started_s, self._store.ttl_writes, now_s)

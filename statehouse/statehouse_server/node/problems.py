@@ -5,11 +5,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from statehouse_cluster.interfaces import Status
+from statehouse_cluster.interfaces import ClockOffset, Status
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
-from statehouse_server.node.expiry import CLOCK_DIFFERENCE_S_MAX
+from statehouse_server.node.clock import is_skewed
 from statehouse_server.node.translation import own_member
 
 _REPEAT_INTERVAL_S: Final = 3600.0
@@ -22,14 +22,14 @@ class ProblemLog:
     """Rate-limited warnings about a node's problems.
 
     Args:
-        clocks_ahead_s: Returns how far each member's clock is ahead of this leader's.
+        clock_offsets: Returns how far each member's clock is ahead of this leader's.
     """
 
     def __init__(
-        self, settings: ClusterSettings, clocks_ahead_s: Callable[[], Mapping[str, float]]
+        self, settings: ClusterSettings, clock_offsets: Callable[[], Mapping[str, ClockOffset]]
     ) -> None:
         self._settings = settings
-        self._clocks_ahead_s = clocks_ahead_s
+        self._clock_offsets = clock_offsets
         self._logged_s: dict[str, float] = {}
 
     def record(self, status: Status) -> None:
@@ -54,10 +54,8 @@ class ProblemLog:
         voters = [peer for peer in status.members if peer.voter]
         if full_members := [peer.name for peer in voters if not peer.has_disk_space]:
             yield f"Low disk space on {', '.join(full_members)}", {}
-        clocks = self._clocks_ahead_s().items()
+        clocks = self._clock_offsets().items()
         if skewed := {
-            name: f"{ahead_s:+.0f} s"
-            for name, ahead_s in clocks
-            if abs(ahead_s) > CLOCK_DIFFERENCE_S_MAX
+            name: f"{offset.min_s:+.0f} s" for name, offset in clocks if is_skewed(offset)
         }:
             yield "Clock skew between members and this leader", skewed

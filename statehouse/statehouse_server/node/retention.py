@@ -3,12 +3,16 @@
 The leader proposes steps, and core/apply/retention decides what each removes. Each pass (sweep)
 scans all events. A pass starts when there are half as many new events as the last one kept, or
 after a day. While a member is low on disk space, passes run every few seconds.
+
+For an hour after the date has jumped ahead, no pass runs on the new date. A node that is started
+once a month, for less than an hour, would so never trim. It therefore first catches up: before it
+accepts a commit, it runs the pass that was due at the time of its last one.
 """
 
 import asyncio
 import contextlib
-import math
 import time
+from collections.abc import Callable
 from typing import Final
 
 from statehouse_server.core import limits
@@ -16,7 +20,8 @@ from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
-from statehouse_server.node.expiry import ExpiryWorker
+from statehouse_server.node.clock import ClusterClock, jump_problem
+from statehouse_server.node.clock_jumps import Jump
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import CorruptBlockError
@@ -25,9 +30,8 @@ _log = Log("retention")
 
 _TRIM: Final = Submission(0, 0, b"", trims=True)
 _POLL_S: Final = 5.0
-_CLOCK_JUMP_THRESHOLD_S: Final = 5.0
-_PAUSE_AFTER_JUMP_S: Final = 3600.0
-"""Trimming is irreversible, so give an operator time to fix a clock that jumped ahead."""
+_CATCH_UP_S_MAX: Final = 3.0
+"""How long a pass may delay the first commit after a jump. The next pass continues it."""
 _STEP_INTERVAL_FACTOR: Final = 8
 """Under write load, the interval between steps is this multiple of the last step's duration.
 
@@ -55,13 +59,15 @@ def is_due(sweep: Sweep, trimmable_ts: int, now_us: int, *, is_low_on_space: boo
 class RetentionWorker:
     """Background worker that proposes trimming steps."""
 
-    def __init__(self, node: WorkerHost, store: StateStore, expiry: ExpiryWorker) -> None:
+    def __init__(self, node: WorkerHost, store: StateStore, clock: ClusterClock) -> None:
         self._node = node
         self._store = store
-        self._expiry = expiry
-        self._offset_s = math.inf
-        """The offset between the wall clock and the monotonic clock at the last check."""
-        self._paused_until_s = 0.0
+        self._clock = clock
+        self.trusts_date: Callable[[], bool] = lambda: True
+        """Whether a pass may run on today's date, provided that the clock has no fault."""
+        self._catch_up_until_s: float | None = None
+        """None until this node has first become the leader."""
+        self._logged_jump: Jump | None = None
         self._wakeup = asyncio.Event()
         self._last_pass_us: int | None = None
         """See `_note_last_pass`. None without rules."""
@@ -70,6 +76,7 @@ class RetentionWorker:
         """Run until cancelled."""
         while True:
             self._note_last_pass()
+            self._log_jump()
             if self._must_trim():
                 await self._step()
                 continue
@@ -84,11 +91,26 @@ class RetentionWorker:
             self._wakeup.set()
         return must_trim
 
+    def start_leading(self) -> None:
+        """Begin to catch up, if this node leads for the first time and the date has jumped."""
+        if self._catch_up_until_s is not None:
+            return
+        self._catch_up_until_s = 0.0
+        if self._clock.distrusted_jump():
+            self._catch_up_until_s = time.monotonic() + _CATCH_UP_S_MAX
+            self._wakeup.set()
+
+    def is_catching_up(self) -> bool:
+        """Whether commits must wait, because their date would end the pass that catches up."""
+        if self._catch_up_until_s and not self._must_trim_before_jump():
+            self._catch_up_until_s = 0.0
+        return bool(self._catch_up_until_s)
+
     def pass_age_s(self) -> float | None:
         """Return the time since a pass last finished. None without rules, and on a follower."""
         if self._last_pass_us is None or not self._store.head.rules or not self._node.is_leader():
             return None
-        return max(0, self._store.now_us() - self._last_pass_us) / 1e6
+        return max(0, self._clock.now_us() - self._last_pass_us) / 1e6
 
     def _note_last_pass(self) -> None:
         """Remember when the last pass ended, also on a follower, which may become the leader.
@@ -104,16 +126,30 @@ class RetentionWorker:
             with contextlib.suppress(CorruptBlockError), self._store.view() as view:
                 self._last_pass_us = view.sweep.ended_at_us or self._last_pass_us
         if self._last_pass_us is None:
-            self._last_pass_us = self._store.now_us()
+            self._last_pass_us = self._clock.now_us()
+
+    def _log_jump(self) -> None:
+        # Reading the clock also lets a follower notice a jump, which matters if it becomes leader.
+        jump = self._clock.distrusted_jump()
+        if jump is not None and jump != self._logged_jump and self._node.is_leader():
+            self._logged_jump = jump
+            _log.warning("The date has jumped ahead", detail=jump_problem(jump))
 
     def _must_trim(self) -> bool:
-        head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()
-        previous_offset_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
-        if self._offset_s > previous_offset_s + _CLOCK_JUMP_THRESHOLD_S:
-            self._paused_until_s = now_s + _PAUSE_AFTER_JUMP_S
-            if head.rules:
-                _log.warning("The clock jumped ahead; retention is paused for an hour")
-        if now_s < self._paused_until_s or self._store.has_corrupt_file:
+        if self._clock.distrusted_jump():
+            return self.is_catching_up()
+        return self.trusts_date() and self._is_pass_due(self._clock.now_us())
+
+    def _must_trim_before_jump(self) -> bool:
+        jump, last_commit_us = self._clock.distrusted_jump(), self._store.head.committed_at_us
+        if jump is None or last_commit_us > jump.before_us:
+            return False
+        has_time = time.monotonic() < (self._catch_up_until_s or 0.0)
+        return has_time and self._is_pass_due(last_commit_us)
+
+    def _is_pass_due(self, now_us: int) -> bool:
+        head = self._store.head
+        if self._store.has_corrupt_file:
             return False
         if not head.rules or head.erasures or not self._node.is_leader():
             return False
@@ -126,7 +162,7 @@ class RetentionWorker:
                 view.sweep, last_trimmable_ts, now_us, is_low_on_space=self._node.is_low_on_space()
             )
         # A clock that is or was ahead would trim history that must still be kept.
-        return due and not self._expiry.fault()
+        return due and not self._clock.wrong_clock_problem()
 
     async def _step(self) -> None:
         loop, previous_ts = asyncio.get_running_loop(), self._store.head.commit_ts

@@ -26,7 +26,7 @@ async def close_idle_once(node: WorkerHost, store: StateStore) -> None:
         return
     with contextlib.suppress(RequestError, CorruptBlockError):  # The next poll tries again.
         with store.view() as view:
-            idle = list(view.parts.idle_uploads(store.now_us()))
+            idle = list(view.parts.idle_uploads(store.cluster_clock.now_us()))
         for user, upload_id in idle:
             close = CloseUpload(upload_id, if_idle=True)
             await node.commit(Submission(0, 0, b"", user, upload=close))

@@ -88,6 +88,9 @@ class Backend(Protocol):
     def head(self) -> Head:
         """The head of the applied history."""
 
+    def trusted_time_us(self) -> int:
+        """The time up to which ages may be counted in order to delete something."""
+
     def is_committing(self) -> bool:
         """Whether commits are in flight, or were very recently."""
 

@@ -3,7 +3,7 @@ import time
 
 from statehouse.console.queries import open_view
 from statehouse_server.core import limits
-from statehouse_server.node import retention
+from statehouse_server.node import clock_jumps, retention
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import rule, run, serving
@@ -11,7 +11,7 @@ from tests.helpers.served_node import rule, run, serving
 
 def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
-    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     clock_offset_us = 0
 
     async def scenario():

@@ -1,18 +1,15 @@
 import asyncio
 import time
 
-import pytest
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import latest_key
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.system_records import LEASE
-from statehouse_server.node.expiry import LeaseClock, clock_lead_us, clock_problem
+from statehouse_server.node.expiry import LeaseClock
 from statehouse_server.node.expiry_backlog import ExpiryBacklog
 
 from tests.helpers.served_node import operation, run, serving
-
-VOTERS = ("n1", "n2", "n3")
 
 
 class Leases:
@@ -70,32 +67,6 @@ def test_lease_key_is_stored_once_across_renewals():
         clock.renew(b"lease/%d" % 7, LeaseRow(number, 1_000_000), float(number))
     assert len(clock._due) == 100
     assert len({id(key) for _, key, _ in (*clock._due, *clock._held.values())}) == 1
-
-
-def test_leader_clock_must_be_close_to_a_quorum():
-    assert clock_problem("n1", VOTERS, {"n2": 4.9, "n3": -3600.0}) == ""
-    assert clock_problem("n1", ["n1"], {}) == ""
-    fault = clock_problem("n1", VOTERS, {"n2": -7.25})
-    assert "n2 is -7.2 s away, n3 does not respond" in fault
-
-
-DAY_S = 86_400.0
-
-
-@pytest.mark.parametrize(
-    ("ahead_s", "days"),
-    [
-        ([-30 * DAY_S, -30 * DAY_S], 30),
-        ([-30 * DAY_S], 30),
-        ([-30 * DAY_S, 0.0], 0),
-        ([30 * DAY_S, 30 * DAY_S], 0),
-        ([-60.0, -60.0], 0),
-        ([], 0),
-    ],
-    ids=["two others", "one responds", "only one other", "behind", "a minute", "alone"],
-)
-def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
-    assert clock_lead_us(ahead_s) == days * DAY_S * 1e6
 
 
 def acquire(agent, name, ttl_s):

@@ -11,7 +11,7 @@ from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Rule
-from statehouse_server.node import reclaimer, retention
+from statehouse_server.node import clock, clock_jumps, reclaimer, retention
 
 from tests.helpers.served_node import CallError, cursor, label, rule, serving
 from tests.oracle.writing import Writer, system_operation, write
@@ -78,7 +78,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     monkeypatch.setattr(reclaimer, "_POLL_S", 0.01)
     monkeypatch.setattr(reclaimer, "is_due", lambda *_, **__: True)
-    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     clock_offset_us = 0
 
     def now_us():
@@ -118,7 +118,7 @@ def test_the_age_of_the_last_pass_grows_until_one_finishes(tmp_path, monkeypatch
 
 async def _fall_behind(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
-    monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     is_due, days = False, 0
     monkeypatch.setattr(retention, "is_due", lambda *_, **__: is_due)
 
@@ -175,26 +175,28 @@ def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
 async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     async with serving(tmp_path) as server:
-        expiry_worker = server.node._retention._expiry
-        checked = asyncio.Event()
-
-        def clock_problem():
-            checked.set()
-            return "the clock is off"
-
-        monkeypatch.setattr(expiry_worker, "_clock_problem", clock_problem)
+        server.consensus.clocks_ahead = {"n2": 60.0}
         await server.commit(rule("a", versions=1))
-        await checked.wait()
+        assert not server.node._retention.start_if_due()
         with server.node._store.view() as view:
             assert view.sweep == Sweep()
+        server.consensus.clocks_ahead = {"n2": 0.0}
+        assert server.node._retention.start_if_due()
 
 
-def test_after_a_clock_was_a_month_ahead_nothing_is_trimmed_too_early(tmp_path):
-    asyncio.run(_lead_after_a_wrong_clock(tmp_path))
+def test_after_a_clock_was_a_month_ahead_nothing_is_trimmed_too_early(tmp_path, monkeypatch):
+    asyncio.run(_lead_after_a_wrong_clock(tmp_path, monkeypatch))
 
 
-async def _lead_after_a_wrong_clock(tmp_path):
-    now_us = 1_900_000_000_000_000
+async def _lead_after_a_wrong_clock(tmp_path, monkeypatch):
+    now_us, monotonic_ns = 1_900_000_000_000_000, 0
+    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic_ns=lambda: monotonic_ns))
+
+    def pass_an_hour():
+        nonlocal now_us, monotonic_ns
+        now_us += 3600 * 10**6
+        monotonic_ns += 3600 * 10**9
+
     async with serving(tmp_path, now_us=lambda: now_us) as server:
         worker, consensus = server.node._retention, server.consensus
         for task in server.node._work:
@@ -205,7 +207,7 @@ async def _lead_after_a_wrong_clock(tmp_path):
         now_us += 2 * limits.DEDUP_WINDOW_US
         # It is not known yet whether the old or the new time is correct.
         assert not worker._must_trim()
-        worker._paused_until_s = 0.0
+        pass_an_hour()
         assert worker._must_trim()
         consensus.clocks_ahead = {"n2": -40 * DAY_US / 1e6}
         now_us += 40 * DAY_US
@@ -219,7 +221,7 @@ async def _lead_after_a_wrong_clock(tmp_path):
         assert "dated 40 days, 0:00:00 later than the clock of n1" in status.expiry_fault
         now_us += 40 * DAY_US
         assert not worker._must_trim()
-        worker._paused_until_s = 0.0
+        pass_an_hour()
         assert worker._must_trim()
 
 

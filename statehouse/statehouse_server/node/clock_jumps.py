@@ -1,0 +1,99 @@
+"""Remembers when the date jumped ahead, so that nothing is deleted because of it for an hour.
+
+A node cannot tell a wrong date from a long stop, so it treats both alike. The jumps are kept in a
+file of each node, because a commit on the new date hides the jump from the next start.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from statehouse_cluster.disk.files import read_file, write_durably
+from statehouse_cluster.disk.identity import DataDirectory
+
+from statehouse_server.logs import Log
+
+_log = Log("node")
+
+FILE_NAME: Final = "clock-jumps.json"
+STEP_US_MAX: Final = 5_000_000
+"""A running node's clock has jumped if it gains more than this on the monotonic clock."""
+_DOWNTIME_US_MAX: Final = 7 * 86_400 * 1_000_000
+"""A start counts as a jump if it is this much later than the last date that the node has seen."""
+_DISTRUST_US: Final = 3600 * 1_000_000
+"""Deletion is irreversible, so give an operator this long to correct a clock that jumped."""
+
+
+class Jump(msgspec.Struct, frozen=True):
+    """The time before and after a jump, in UTC microseconds. The field names are stored on disk."""
+
+    before_us: int
+    after_us: int
+
+    @property
+    def trusted_from_us(self) -> int:
+        return self.after_us + _DISTRUST_US
+
+
+class ClockJumps:
+    """The jumps of the last hour, and the latest one however old it is. Not thread-safe."""
+
+    def __init__(self, directory: DataDirectory) -> None:
+        self._files = directory.files
+        self._path = directory.path / FILE_NAME
+        self._jumps: list[Jump] = []
+        """Oldest first."""
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                content = read_file(self._files, self._path)
+                self._jumps = msgspec.json.decode(content, type=list[Jump])
+        except (OSError, msgspec.DecodeError) as error:
+            _log.warning("Ignoring the record of clock jumps", file=self._path, error=error)
+
+    def distrusted(self, now_us: int) -> Jump | None:
+        """Return the earliest jump whose hour has not passed."""
+        return next(self._recent(now_us), None)
+
+    def record_start(self, last_commit_us: int, now_us: int) -> None:
+        """Record a jump if the node starts long after its last commit, which is 0 without one."""
+        self.record_corrections(now_us)
+        # An earlier start counts too. Otherwise a store that is opened once a month, and never
+        # written, would stay at the date of its last commit forever.
+        last_seen_us = max([last_commit_us, *(jump.after_us for jump in self._jumps)])
+        if last_commit_us and now_us - last_seen_us > _DOWNTIME_US_MAX:
+            self._store([*self._recent(now_us), Jump(last_seen_us, now_us)])
+
+    def record_step(self, before_us: int, now_us: int) -> None:
+        """Record a jump of a running node's clock."""
+        # The step must not use up the hour of an earlier jump.
+        step_us = now_us - before_us
+        earlier = [
+            Jump(jump.before_us, jump.after_us + step_us) for jump in self._recent(before_us)
+        ]
+        self._store([*earlier, Jump(before_us, now_us)])
+
+    def record_corrections(self, now_us: int) -> None:
+        """Forget the jumps that were undone. One that was only shortened starts its hour again."""
+        if not self._jumps or now_us >= self._jumps[-1].after_us - STEP_US_MAX:
+            return
+        jumps = []
+        for jump in self._jumps:
+            remaining_us, undone_us = now_us - jump.before_us, jump.after_us - now_us
+            if undone_us <= 0:
+                jumps.append(jump)
+            elif remaining_us > min(undone_us, _DOWNTIME_US_MAX):
+                jumps.append(Jump(jump.before_us, now_us))
+        self._store(jumps)
+
+    def _recent(self, now_us: int) -> Iterator[Jump]:
+        # A jump can lie a few seconds ahead, if the clock has since stepped back a little.
+        return (jump for jump in self._jumps if max(now_us, jump.after_us) < jump.trusted_from_us)
+
+    def _store(self, jumps: list[Jump]) -> None:
+        self._jumps = jumps
+        try:
+            write_durably(self._files, self._path, msgspec.json.encode(jumps))
+        except OSError as error:
+            # A node with a full disk must still start and serve reads.
+            _log.warning("A restart will forget that the date has jumped", error=error)
