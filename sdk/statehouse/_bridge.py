@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
@@ -34,8 +35,10 @@ from statehouse.models.state import Get, Scan
 __all__ = [
     "ALL_VALUES",
     "NO_VALUES",
+    "ClusterTime",
     "Location",
     "RollbackGuard",
+    "cluster_time",
     "erase_examined",
     "fork_unless_written",
     "inline_view",
@@ -84,6 +87,32 @@ async def require_one_cluster(client: AsyncStatehouse) -> None:
     A commit checks this itself. Reads do not, so call it before you rely on having found nothing.
     """
     await _session(client).run(cluster.status_of_only_cluster)
+
+
+class ClusterTime(NamedTuple):
+    """The leader's time, or that of a majority of the members if they outvote it.
+
+    Attributes:
+        now: The current time.
+        trusted: The time up to which an age may be counted in order to delete something. For an
+            hour after the date has jumped ahead, it is the time before the jump.
+    """
+
+    now: datetime
+    trusted: datetime
+
+
+async def cluster_time(client: AsyncStatehouse) -> ClusterTime | None:
+    """Ask the leader for the time. Return None if it runs 0.12 or earlier, which does not tell."""
+    request = requests.resolve(client.namespace, None, None)
+    response = await _session(client).run(reads.read_one, request)
+    if not response.now_us:
+        return None
+    epoch = datetime.fromtimestamp(0, UTC)
+    return ClusterTime(
+        now=epoch + timedelta(microseconds=response.now_us),
+        trusted=epoch + timedelta(microseconds=response.trusted_time_us),
+    )
 
 
 async def read_changed(

@@ -2,11 +2,14 @@
 
 import re
 import time
+from datetime import timedelta
 from html import unescape
 from urllib.parse import parse_qs, quote, urlsplit
+from zoneinfo import ZoneInfo
 
 import pytest
 from playwright.sync_api import expect
+from statehouse.conversations import tag_thread
 
 from statehouse import Statehouse
 from tests.browser.layout import check_layout
@@ -351,3 +354,18 @@ def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):
         expect(page.get_by_role("alert")).to_contain_text("no quorum")
         expect(page.get_by_label("Reason")).to_have_value("to see")
         page.close()
+
+
+@pytest.mark.parametrize("zone", ["America/St_Johns", "Asia/Tokyo"])
+def test_a_typed_time_is_in_the_zone_of_the_browser(open_console, client, agent_id, zone):
+    with client.begin_transaction() as tx:
+        tx.write(agent_id, "message", "hello")
+        tag_thread(tx, agent_id, "custom")
+    shown = client.get_state(agent_id, "message").committed_at.astimezone(ZoneInfo(zone))
+    page = open_console("/threads", timezone_id=zone)
+    page.click("details.filters summary")
+    page.fill("[name=since]", f"{shown - timedelta(minutes=1):%Y-%m-%d %H:%M}")
+    page.fill("[name=until]", f"{shown + timedelta(minutes=1):%Y-%m-%dT%H:%M:%S}")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Apply").click()
+    expect(page.locator(f"tr[data-agent='{agent_id}']")).to_have_count(1)

@@ -794,7 +794,7 @@ def test_expire_deletes_only_what_the_user_may(secure, options, monkeypatch, cap
         Grant.on(f"{namespace}/own-*", "read", "write", "erase"),
         Grant.on(f"{namespace}/read-*", "read"),
     )
-    monkeypatch.setattr(expire, "_cutoff", lambda _: datetime.now(UTC))
+    monkeypatch.setattr(expire, "_cutoff", lambda *_: datetime.now(UTC))
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / f"certs/{user}.toml"))
     monkeypatch.setenv("STATEHOUSE_URL", ",".join(node.client_address for node in secure.nodes))
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", namespace)

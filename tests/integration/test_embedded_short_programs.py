@@ -119,7 +119,7 @@ def test_holder_is_fenced_if_a_wrong_clock_ends_its_lease(directory, shift_clock
                 tx.commit()
 
 
-def test_retention_runs_in_a_program_that_only_opens_and_closes(directory, shift_clock):
+def test_retention_runs_in_a_program_that_writes_once(directory, shift_clock):
     with Statehouse(directory) as client:
         client.retention.set(versions=1)
         for number in range(5):
@@ -127,7 +127,7 @@ def test_retention_runs_in_a_program_that_only_opens_and_closes(directory, shift
         assert client.retention.preview(versions=1).versions == 4
     shift_clock(2 * 3600)
     with Statehouse(directory) as client:
-        client.health()
+        client.put("agent", "other", 1)
     shift_clock(0)  # Now all history is too recent to trim.
     with Statehouse(directory) as client:
         assert client.retention.preview(versions=1).versions == 0

@@ -215,6 +215,13 @@ class CertificateAuthority:
         return str(tomllib.loads(file.read_text("utf-8")).get("token", "")) if file.exists() else ""
 
     def _issue(self, owner: str, hosts: Sequence[str]) -> KeyPair:
+        expired_at = x509.not_after(self._pair.certificate)
+        if expired_at <= self._now:
+            raise CAError(
+                f"the CA expired on {expired_at:%Y-%m-%d}, and this host's date is"
+                f" {self._now:%Y-%m-%d}; no certificate was issued. If that date is right, replace"
+                " the CA with `statehousectl cert rotate-ca`"
+            )
         pair = x509.issue_certificate(self._pair, owner, hosts, self._now, self._days)
         if not self.is_rotating:
             return pair

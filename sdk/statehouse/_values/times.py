@@ -1,7 +1,7 @@
 """Parses the times that people type."""
 
 import re
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from statehouse._values.formatting import AGE
@@ -18,6 +18,8 @@ SECONDS_PER_UNIT: Final = {
     }.items()
     for name in names.split()
 }
+_UNIX_TIMES_S: Final = range(1_420_070_400, 4_102_444_800)
+"""The years 2015 to 2099. That leaves out 1000000000 and 9999999999, which stand for "no end"."""
 _DURATION_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
 
 
@@ -41,6 +43,14 @@ def time_in(text: str, now: datetime) -> datetime | None:
         return timestamp if timestamp.tzinfo else timestamp.astimezone()
     except (OverflowError, OSError, ValueError):
         raise InvalidRequestError(f"{text!r} is out of range") from None
+
+
+def unix_time_in(number: int) -> datetime | None:
+    """Return the plausible time that a number may be, in any unit from seconds to nanoseconds."""
+    for units_per_second in (1, 10**3, 10**6, 10**9):
+        if (seconds := number // units_per_second) in _UNIX_TIMES_S:
+            return datetime.fromtimestamp(seconds, UTC)
+    return None
 
 
 def _seconds(text: str) -> float:

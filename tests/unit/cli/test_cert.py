@@ -109,6 +109,17 @@ def test_certificates_do_not_outlive_the_ca(cert, tmp_path, monkeypatch):
     assert len(expiry_times) == 1
 
 
+def test_an_expired_ca_issues_nothing_until_it_is_rotated(cert, monkeypatch):
+    cert("init", "n1=10.0.0.1")
+    monkeypatch.setattr(
+        "statehouse.cli.cert._now", lambda: datetime.now(UTC) + timedelta(days=4000)
+    )
+    cert("renew", fails="replace the CA with `statehousectl cert rotate-ca`")
+    cert("user", "ada", fails="no certificate was issued")
+    cert("rotate-ca")
+    cert("renew")
+
+
 def test_a_node_and_a_user_of_one_name_are_both_renewed(cert, tmp_path):
     cert("init", "n1=10.0.0.1")
     cert("user", "n1")

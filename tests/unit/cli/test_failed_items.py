@@ -22,7 +22,7 @@ def idle_threads(client, monkeypatch):
             tx.write(name, "message", "text")
             tag_thread(tx, name, "custom", metadata={"user_id": "u1"})
     cutoff = client.head().committed_at + timedelta(microseconds=1)
-    monkeypatch.setattr(expire, "_cutoff", lambda _: cutoff)
+    monkeypatch.setattr(expire, "_cutoff", lambda *_: cutoff)
 
 
 @pytest.fixture

@@ -41,7 +41,8 @@ def test_low_disk_space_triggers_a_sweep_even_without_new_events():
 
 
 @pytest.mark.parametrize("last_batch", [1, 20])
-def test_an_idle_node_that_is_nearly_empty_runs_one_pass(tmp_path, last_batch):
+def test_an_idle_node_that_is_nearly_empty_runs_one_pass(tmp_path, monkeypatch, last_batch):
+    monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     now_us = 1_900_000_000_000_000
 
     async def scenario():
@@ -58,9 +59,7 @@ def test_an_idle_node_that_is_nearly_empty_runs_one_pass(tmp_path, last_batch):
             for _ in submissions:
                 assert isinstance(await responses.get(), Committed)
             now_us += 2 * limits.DEDUP_WINDOW_US
-            # A new worker has not seen the clock jump.
-            node = server.node
-            worker = retention.RetentionWorker(node, node._store, node._retention._expiry)
+            worker = server.node._retention
             steps = 0
             while worker._must_trim() and steps < 10:
                 await worker._step()

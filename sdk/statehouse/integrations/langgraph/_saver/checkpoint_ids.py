@@ -68,8 +68,10 @@ def check_order(
         raise InvalidRequestError(
             f"thread {graph.thread}: checkpoint {checkpoint_id} was not stored, because its id is"
             f" older than that of {latest_id}, and the thread would not continue from it. That id"
-            f" is {ahead_s:.0f} s ahead of this host's clock. Synchronize the hosts' clocks and"
-            " retry once that time has passed, or continue in a new thread"
+            f" is {ahead_s:.0f} s ahead of this host's clock. Synchronize the hosts' clocks, and"
+            " restart the worker whose clock was wrong: LangGraph keeps generating ids from the"
+            " latest time that it has seen. Then retry once that time has passed, or continue in a"
+            " new thread"
         )
 
 
