@@ -13,10 +13,11 @@ from types import SimpleNamespace
 import pytest
 from statehouse.cli.main import run as statehousectl
 from statehouse.conversations import tag_thread
+from statehouse.errors import TrimmedError
 from statehouse_cluster.interfaces import Member, MemberStatus
 from statehouse_server.node import clock, clock_jumps, retention
 
-from statehouse import AsyncStatehouse, Statehouse, TrimmedError
+from statehouse import AsyncStatehouse, Statehouse
 from tests.compat.frozen import set_clock
 from tests.helpers.served_node import run, serving
 
@@ -199,7 +200,9 @@ def test_two_clocks_outvote_the_leaders(on_site, ahead_s):
         written_at = site.now
         await site.wait(2)
         assert (await site.client.head()).committed_at == written_at
-        assert await site.client.get("bot", "answer", at=site.now) == "third"
+        # These clocks stand still, and a read at their very time would wait for it to pass.
+        just_now = site.now - timedelta(microseconds=1)
+        assert await site.client.get("bot", "answer", at=just_now) == "third"
         before = written_at - timedelta(seconds=1)
         assert await site.client.get("bot", "answer", at=before) == "second"
 
