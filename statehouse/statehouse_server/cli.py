@@ -354,8 +354,8 @@ def _parse_point(text: str) -> int | datetime:
 @click.option(
     "--no-retention",
     is_flag=True,
-    help="Delete the backup's retention rules, to look into its history. Otherwise they apply as "
-    "soon as the node starts, by today's date.",
+    help="Delete the backup's retention rules, to look into its history. Otherwise they apply "
+    "within an hour of the node's start, by today's date.",
 )
 @_erased_option
 @_no_erasures_option
@@ -431,8 +431,9 @@ def _describe_rules(rules: Sequence[tuple[str, Rule]], *, are_deleted: bool) -> 
         return f"Deleted {len(rules)} retention rule(s), so the node will trim nothing:\n{listing}"
     return (
         f"Restored {len(rules)} retention rule(s):\n{listing}"
-        "They apply as soon as the node starts, by today's date and not the backup's. To look into "
-        "this backup's history, restore it into another directory with --no-retention.\n"
+        "They apply within an hour of the node's start, by today's date and not the backup's. To "
+        "look into this backup's history, restore it into another directory with "
+        "--no-retention.\n"
     )
 
 

@@ -33,9 +33,10 @@ from statehouse import Statehouse, UnavailableError
 
 ROUNDS: Final = 2
 MAX_AGE: Final = timedelta(days=30)
+WRITTEN_AGO: Final = timedelta(days=40)
 WAIT_S_MAX: Final = 1800
 _CLOCK_BEHIND: Final = (
-    "import time\nnow = time.time_ns\ntime.time_ns = lambda: now() - 40 * 86400 * 10**9\n"
+    "import time\nnow = time.time_ns\ntime.time_ns = lambda: now() - {} * 10**9\n"
 )
 
 
@@ -44,12 +45,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @contextmanager
-def _node(directory: Path, *, is_in_the_past: bool) -> Iterator[str]:
-    """Run a node, with a clock that is 40 days behind if retention is to find old history."""
+def _node(directory: Path, ago: timedelta) -> Iterator[str]:
+    """Run a node, with a clock that is behind if retention is to find old history later."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         url = f"127.0.0.1:{probe.getsockname()[1]}"
-    (directory / "sitecustomize.py").write_text(_CLOCK_BEHIND)
-    path = [str(directory)] * is_in_the_past + sys.path
+    behind_s = int(ago.total_seconds())
+    site = directory / f"clock-{behind_s}"
+    site.mkdir(exist_ok=True)
+    (site / "sitecustomize.py").write_text(_CLOCK_BEHIND.format(behind_s))
+    path = [str(site), *sys.path]
     command = [sys.executable, "-m", "statehouse_server", "--listen", url]
     command += ["--data", str(directory / "data")]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(path)}
@@ -155,15 +159,17 @@ def measure(run: Run) -> Iterator[Row]:
     yield from _measure_erasure(run)
     count = run.options.threads or (10 if run.quick else 500)
     directory = Path(run.enter(tempfile.TemporaryDirectory()))
-    with _node(directory, is_in_the_past=True) as url, Statehouse(url) as client:
+    with _node(directory, ago=WRITTEN_AGO) as url, Statehouse(url) as client:
         client.put("first", "commit", 1)  # Retention never trims this one.
         # Memories outlive their threads, so they would count as space that is not freed.
         support_threads.write(StatehouseSaver(client), InMemoryStore(), range(count))
     before_bytes, _ = _compacted_bytes(directory)
-    with _node(directory, is_in_the_past=True) as url:
+    with _node(directory, ago=WRITTEN_AGO) as url:
         log("expiring them")
         last = _expire(url, count)
-    with _node(directory, is_in_the_past=False) as url:
+    with _node(directory, ago=timedelta(hours=2)):
+        log("starting the hour for which a node distrusts a new date")
+    with _node(directory, ago=timedelta(0)) as url:
         log("waiting for retention")
         _trim(url, last)
     after_bytes, key_rows = _compacted_bytes(directory)
