@@ -32,6 +32,8 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.applications.chat_openai",
     "frameworks.applications.google_adk",
     "frameworks.applications.openai_agents",
+    "frameworks.attacks.sessions",
+    "frameworks.attacks.table",
     "frameworks.conftest",  # Only inside the fixtures that run the quickstarts.
     "frameworks.frozen_threads",
     "frameworks.manual.test_quickstart",
@@ -44,6 +46,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_adk_trace",
     "frameworks.test_anthropic",
     "frameworks.test_applications",
+    "frameworks.test_attacks",
     "frameworks.test_chat",
     "frameworks.test_claude",
     "frameworks.test_console_thread_session",
