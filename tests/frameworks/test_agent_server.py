@@ -12,6 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 from langgraph_sdk import get_sync_client
+from langgraph_sdk.errors import BadRequestError
+from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.testing.processes import free_base_port
 
 from statehouse import Statehouse, conversations
@@ -33,6 +35,7 @@ def project(tmp_path_factory):
     section = page.partition("## `langgraph dev`")[2]
     settings = json.loads(section.partition("```json\n")[2].partition("```")[0])
     settings["graphs"]["channels"] = "./agent.py:channels"
+    settings["graphs"]["payment"] = "./agent.py:payment"
     (directory / "langgraph.json").write_text(json.dumps(settings))
     shutil.copy(APPLICATION / "graphs.py", directory / "agent.py")
     return directory
@@ -109,3 +112,39 @@ def test_transcript_and_delta_channels_are_restored_and_copied(server):
     continued = turn(server.threads.copy(thread)["thread_id"])
     assert (texts(continued)[-1], continued["log"][-1]) == ("seen 7", 7)
     assert texts(server.threads.get_state(thread)["values"]) == texts(state)
+
+
+def approved_payment(server):
+    """Return a thread and its run, which was approved and is about to pay."""
+    thread = server.threads.create()["thread_id"]
+    server.runs.wait(thread, "payment", input={"messages": ["Refund me"]})
+    hangs = {"configurable": {"hangs": True}}
+    run = server.runs.create(thread, "payment", command={"resume": "approve"}, config=hangs)
+    eventually(lambda: server.threads.get_state(thread)["next"] == ["pay"], timeout_s=60)
+    return thread, run["run_id"]
+
+
+def statuses(server, thread):
+    return {run["run_id"]: run["status"] for run in server.runs.list(thread)}
+
+
+def test_a_rejection_that_rolls_back_the_approval_does_not_pay(server):
+    thread, _ = approved_payment(server)
+    reject = {"resume": "reject"}
+    state = server.runs.wait(thread, "payment", command=reject, multitask_strategy="rollback")
+    assert texts(state) == ["Refund me"]
+    assert server.threads.get_state(thread)["next"] == []
+
+
+def test_a_refused_rollback_blocks_the_thread_until_its_run_is_interrupted(server, project):
+    thread, run = approved_payment(server)
+    with Statehouse(project / "agent-data") as client:
+        StatehouseSaver(client).prune([thread])
+    with pytest.raises(BadRequestError, match="pruned"):
+        server.runs.cancel(thread, run, action="rollback")
+    waiting = server.runs.create(thread, "payment", input={"messages": ["Hello?"]})["run_id"]
+    assert statuses(server, thread) == {run: "running", waiting: "pending"}
+
+    server.runs.cancel(thread, run, action="interrupt")
+    assert texts(server.runs.join(thread, waiting)) == ["Refund me", "Hello?"]
+    assert statuses(server, thread) == {run: "interrupted", waiting: "success"}

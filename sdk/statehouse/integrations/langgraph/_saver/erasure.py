@@ -219,14 +219,21 @@ async def _rewrite(
     client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
 ) -> None:
     """Write a thread's checkpoints again, so that they need no value from before `start`."""
-    # A writer that finds the `NEWEST` key deleted no longer trusts the chunks that it knows.
-    for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
-        tx = begin()
-        for key in keys:
-            tx.delete(thread, key)
-        await tx.commit()
+    await retry_conflicts(client, partial(_delete_newest_keys, client, begin, thread))
     await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
     await _rewrite_steps(client, codec, begin, thread, start)
+
+
+async def _delete_newest_keys(client: AsyncStatehouse, begin: Begin, thread: str) -> None:
+    """Make writers distrust the chunks that they know."""
+    rows = await client.scan_prefix(thread, NEWEST)
+    for batch in batches(rows, _size_bytes):
+        tx = begin()
+        # Even a deletion would bring back the agent of a thread that was removed meanwhile.
+        tx.require_not_erased(thread, since=batch[0].served_at)
+        for row in batch:
+            tx.delete(thread, row.key)
+        await tx.commit()
 
 
 async def _rewrite_rows(
