@@ -124,8 +124,8 @@ def approved_payment(server):
     return thread, run["run_id"]
 
 
-def statuses(server, thread):
-    return {run["run_id"]: run["status"] for run in server.runs.list(thread)}
+def statuses(server, thread, *runs):
+    return [server.runs.get(thread, run)["status"] for run in runs]
 
 
 def test_a_rejection_that_rolls_back_the_approval_does_not_pay(server):
@@ -143,8 +143,8 @@ def test_a_refused_rollback_blocks_the_thread_until_its_run_is_interrupted(serve
     with pytest.raises(BadRequestError, match="pruned"):
         server.runs.cancel(thread, run, action="rollback")
     waiting = server.runs.create(thread, "payment", input={"messages": ["Hello?"]})["run_id"]
-    assert statuses(server, thread) == {run: "running", waiting: "pending"}
+    assert statuses(server, thread, run, waiting) == ["running", "pending"]
 
     server.runs.cancel(thread, run, action="interrupt")
     assert texts(server.runs.join(thread, waiting)) == ["Refund me", "Hello?"]
-    assert statuses(server, thread) == {run: "interrupted", waiting: "success"}
+    assert statuses(server, thread, run, waiting) == ["interrupted", "success"]

@@ -126,6 +126,31 @@ def test_a_copy_keeps_its_attributes_its_place_in_the_list_and_its_question(clie
     assert "__interrupt__" not in app.invoke(Command(resume=True), config_of("copy"))
 
 
+def test_an_erasing_rollback_asks_again_in_its_own_thread_only(client, saver):
+    def ask(_state):
+        return {"messages": [interrupt("Amount?"), interrupt("Account?")]}
+
+    def answer(thread, text):
+        return app.invoke(Command(resume=text), config_of(thread, run_id=text))
+
+    def questions(thread):
+        return [each.value for each in app.get_state(config_of(thread)).interrupts]
+
+    app = StateGraph(MessagesState).add_node(ask).add_edge(START, "ask").compile(saver)
+    app.invoke({"messages": ["Refund me"]}, config_of("t"))
+    saver.copy_thread("t", "early")
+    answer("t", "walrus")
+    saver.copy_thread("t", "late")
+
+    saver.delete_for_runs(["walrus"])
+    assert questions("t") == questions("early") == ["Amount?"]
+    assert holders(client, "walrus") == {"late"}
+    assert answer("late", "mine")["messages"][1].text == "walrus"
+
+    saver.delete_for_runs(["mine"])
+    assert questions("late") == ["Account?"]
+
+
 def test_a_copy_is_detached_only_once(client, saver, app):
     saver.prune(["t"])
     saver.prune(["copy"])

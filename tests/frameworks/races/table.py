@@ -47,11 +47,11 @@ PROCEDURES = [
     row(Thread, "delete_with_claim", "copy", graph="delta", erase=True),
     row(Thread, "correct", "turn delete", graph="list", erase=True),
     # The detaching of copies.
-    row(CopiedThread, "delete", "turn_in_copy read_copy copy_copy retention", graph="snapshots"),
+    row(CopiedThread, "delete", "turn_in_copy copy_copy retention", graph="snapshots"),
     row(CopiedThread, "delete", "delete prune_copy delete_copy replace_original", graph="list"),
     row(CopiedThread, "delete", "turn_in_copy", graph="subgraph"),
     row(CopiedThread, "prune", "copy_original replace_copy", graph="list"),
-    row(CopiedThread, "rollback", "turn_in_copy", graph="no_snapshot"),
+    row(CopiedThread, "rollback", "turn_in_copy read_copy", graph="no_snapshot"),
     # Customers.
     row(Customer, "forget", "own_turn bobs_turn bobs_fork"),
     row(Customer, "expire", "own_turn bobs_fork", erase=True),
