@@ -276,7 +276,7 @@ def test_a_deep_agent_as_a_node_of_another_graph(client):
 
 def test_a_missing_write_does_not_bring_back_the_version_before(client, agent):
     agent.invoke(TEAM, CONFIG)
-    task_id = writers(client, "/plan.md")[-1].id.partition("@")[0]
+    task_id = writers(client, "/plan.md")[-1].task_id
     (key,) = [key for key in client.list_keys("t") if task_id in key]
     client.delete("t", key)
     assert isinstance(conversations.read(client, "t").state["files"], Placeholder)

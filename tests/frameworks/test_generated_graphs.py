@@ -180,7 +180,7 @@ def check_latest(client, graph, thread):
         item.value for item in live.interrupts
     )
     tasks = {task.id for task in live.tasks}
-    latest = {step.id.partition("@")[0]: step for step in conversation.steps}
+    latest = {step.task_id: step for step in conversation.steps}
     unfinished = [
         step.name
         for task_id, step in latest.items()
@@ -193,7 +193,7 @@ def check_history(client, graph, thread):
     for saved in list(graph.checkpointer.list(thread)):
         snapshot = graph.get_state(saved.config)
         conversation = check_checkpoint(client, snapshot)
-        assert [step for step in conversation.steps if "@" in step.id and not step.name] == []
+        assert [step for step in conversation.steps if step.is_task and not step.name] == []
         ends = [step.ended_at for step in conversation.steps if step.status == "completed"]
         assert all(end <= datetime.fromisoformat(snapshot.created_at) for end in ends)
 

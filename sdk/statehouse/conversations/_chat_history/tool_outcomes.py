@@ -361,11 +361,9 @@ def _is_whole_run(step: Step) -> bool:
 
     Such a run stores neither its reply nor the steps of a subgraph that finishes.
     """
-    is_checkpoint = step.resume is not None and step.resume.checkpoint_id == step.id
-    return is_checkpoint and step.starts_run and step.name not in (INPUT, UPDATE, "fork")
+    return step.is_checkpoint and step.starts_run and step.name not in (INPUT, UPDATE, "fork")
 
 
 def _task_of(step: Step) -> tuple[str, str]:
-    """Return what the attempts of one task have in common. A step's id is `task@commit_ts`."""
-    task_id, _, _ = step.id.partition("@")
-    return step.path, task_id
+    """Return what the attempts of one task have in common."""
+    return step.path, step.task_id

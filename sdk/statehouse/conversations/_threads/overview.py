@@ -199,7 +199,6 @@ def _last_errors(conversation: Conversation) -> tuple[str, ...]:
     last_attempts: dict[str, Step] = {}
     for step in conversation.steps:
         if step.started_at == started_at:
-            task_id, _, _ = step.id.partition("@")  # An attempt's id is TASK@COMMIT.
-            last_attempts[task_id] = step
+            last_attempts[step.task_id] = step
     errors = [step.error for step in last_attempts.values() if step.error]
     return tuple(dict.fromkeys(errors))

@@ -128,8 +128,7 @@ async def tool_source(
 
 def is_part_of(step: Step, outer: Step) -> bool:
     """Attempts share their task's id, which is also in the paths of its subgraphs."""
-    task_id = outer.id.partition("@")[0]
-    return step.id.partition("@")[0] == task_id or f":{task_id}" in step.path
+    return step.task_id == outer.task_id or f":{outer.task_id}" in step.path
 
 
 def _only_quotes(text: str, values: list[Any], matcher: Matcher) -> bool:

@@ -103,8 +103,7 @@ class _FileHistory:
         return await self._last_up_to(*await self._open(*checkpoint.caller))
 
     async def _in_subagent(self, step: Step) -> FileChange | None:
-        task_id = step.id.partition("@")[0]
-        path = next((path for path in self._paths if path.endswith(f":{task_id}")), None)
+        path = next((path for path in self._paths if path.endswith(f":{step.task_id}")), None)
         if path is None:
             return None
         reader = GraphReader(self._source, path)
@@ -152,7 +151,7 @@ class _FileHistory:
         if not steps:
             return []
         order = {task.id: index for index, task in enumerate(transition.tasks)}
-        steps.sort(key=lambda step: order.get(step.id.partition("@")[0], len(order)))
+        steps.sort(key=lambda step: order.get(step.task_id, len(order)))
         files = await read_files(reader, parent)
         record = files if isinstance(files, Placeholder) else files.get(self._file)
         changes = []

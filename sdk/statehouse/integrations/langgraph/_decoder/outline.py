@@ -276,7 +276,7 @@ class _AbridgedStepBuilder(StepBuilder):
         tasks = {(task.id, task.commit_ts): task for task in transition.tasks}
         steps, abridged = self._task_steps(transition), []
         for step in steps:
-            items = tasks[step.id.rpartition("@")[0], step.commit_ts].messages(self._channel)
+            items = tasks[step.task_id, step.commit_ts].messages(self._channel)
             messages = [abridged_message(message_of(item)) for item in items]
             abridged.append(
                 replace(

@@ -84,8 +84,7 @@ def removed_before(step: Step, page_steps: Sequence[Step], earlier: History) -> 
     outer_changes = list(earlier.changes)
     for other in steps_by_end(page_steps):
         # With `durability="exit"` a step is a whole run, which may remove and then call a model.
-        # The id of any other step is TASK@COMMIT.
-        may_come_first = other is not step or "@" not in step.id
+        may_come_first = other is not step or not step.is_task
         if may_come_first and other.path in ("", step.path):
             changes.append(Change(list(other.removed), list(other.messages)))
             if other.path == page_steps[0].path:

@@ -394,8 +394,7 @@ class _ChainReader:
         return loads(kind, data) if self.serde is None else self.serde.loads_typed((kind, data))
 
     async def record_of(self, step: Step, limit: int | None, *, with_previous: bool) -> StepRecord:
-        # The id of a task's step is TASK@COMMIT, and that of any other step is a checkpoint's id.
-        content = self._records.get((step.id.partition("@")[0], step.commit_ts))
+        content = self._records.get((step.task_id, step.commit_ts))
         if content is None:
             return StepRecord()
         if isinstance(content, Placeholder):

@@ -52,9 +52,6 @@ from statehouse.integrations.langgraph._format.layout import (
     node_of_path,
 )
 
-INPUT_STEP_SUFFIX: Final = "/input"
-"""Ends the id of a step that shows an input which no task wrote to the state."""
-
 CALLED_TASK: Final = "task"
 """The name of the step of a `@task`, whose own name is not stored."""
 
@@ -213,7 +210,7 @@ async def _input_step(reader: GraphReader, channel: MessageChannel, checkpoint: 
         saved = list(map(content_of, await channel.messages(checkpoint)))
         if saved == list(map(content_of, messages[:-1]))[: len(saved)]:
             messages = messages[len(saved) :]
-    step_id, commit_ts = checkpoint.id + INPUT_STEP_SUFFIX, checkpoint.commit_ts
+    step_id, commit_ts = f"{checkpoint.id}/input", checkpoint.commit_ts
     return Step(
         id=step_id,
         commit_ts=commit_ts,
@@ -227,6 +224,12 @@ async def _input_step(reader: GraphReader, channel: MessageChannel, checkpoint: 
         has_input=True,
         run_id=as_text(checkpoint.metadata.get("run_id")),
     )
+
+
+def is_separate_input(step: Step) -> bool:
+    """Return whether a step only shows an input, which no task wrote to the state."""
+    is_input = step.name == INPUT and step.status == "completed"
+    return is_input and not step.is_task and not step.is_checkpoint
 
 
 async def _caller_messages(reader: GraphReader, checkpoint: Checkpoint) -> list[Message]:
@@ -763,6 +766,7 @@ def _in_running_order(attempts: Sequence[Task]) -> list[Task]:
 
 
 def _step_id(task: Task) -> str:
+    """Name one attempt of a task. `Step.task_id` is the inverse."""
     return f"{task.id}@{task.commit_ts}"
 
 

@@ -44,8 +44,8 @@ from statehouse.integrations.langgraph._decoder.resume_code import code_of_resum
 from statehouse.integrations.langgraph._decoder.serialization import MESSAGES
 from statehouse.integrations.langgraph._decoder.state import message_channel, other_state
 from statehouse.integrations.langgraph._decoder.steps import (
-    INPUT_STEP_SUFFIX,
     StepBuilder,
+    is_separate_input,
     pending_messages,
     read_pending,
     read_transitions,
@@ -88,7 +88,7 @@ class LangGraphDecoder(Decoder):
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
         """Select by task or by node: one commit can hold the results of several parallel tasks."""
         if task_ids := write.extra.get(BACKGROUND_TASKS, "").split():
-            return [step for step in steps if step.id.partition("@")[0] in task_ids]
+            return [step for step in steps if step.task_id in task_ids]
         return [step for step in steps if step.name == write.extra.get("node")] or steps
 
     def redacted(self, key: str, value: Any) -> Any:
@@ -342,7 +342,7 @@ class _ThreadReader:
         abandoned: list[AbandonedBranch] = []
         if with_abandoned:
             abandoned = await self._abandoned(reader, name, current, is_latest_page=not before)
-        latest = {step.id.partition("@")[0]: step for step in current.pending}.values()
+        latest = {step.task_id: step for step in current.pending}.values()
         # The interrupt of a `@task` is also that of its `@entrypoint`.
         interrupts = {
             interrupt.id or id(interrupt): interrupt
@@ -456,10 +456,11 @@ class _ThreadReader:
         """Add the subgraphs of a step, each with the part that ran during this attempt."""
         if not self._subgraphs or step.path.count("|") >= _SUBGRAPH_DEPTH_MAX:
             return step
-        task_id = step.id.partition("@")[0]
         stateful_paths = self._subgraphs.get((step.path, step.name), [])
-        paths = self._subgraphs.get((step.path, task_id), []) + stateful_paths
-        attempts = [other.commit_ts for other in siblings if other.id.startswith(f"{task_id}@")]
+        paths = self._subgraphs.get((step.path, step.task_id), []) + stateful_paths
+        attempts = [
+            other.commit_ts for other in siblings if other.is_task and other.task_id == step.task_id
+        ]
         if step.status == "pending":
             paths += await self._running_subgraphs(step, siblings)
         subgraphs = []
@@ -498,7 +499,7 @@ class _ThreadReader:
         ]
         if step is not pending_steps[0]:
             return []
-        finished_task_ids = {other.id.partition("@")[0] for other in siblings}
+        finished_task_ids = {other.task_id for other in siblings}
         prefix = f"{step.path}|{step.name}:".removeprefix("|")
         paths = [
             path
@@ -676,9 +677,8 @@ async def _subgraph_paths(source: Source, steps_by_transition: list[list[Step]])
     stateful_keys = set()
     for steps in steps_by_transition:
         for step in steps:
-            task_id, is_task, _ = step.id.partition("@")
-            if is_task and step.name != INPUT:
-                prefixes.add(NEWEST + quoted(f"{step.name}:{task_id}"))
+            if step.is_task and step.name != INPUT:
+                prefixes.add(NEWEST + quoted(f"{step.name}:{step.task_id}"))
                 # A subgraph that keeps its state between calls is named after the node alone.
                 stateful_keys.add(NEWEST + quoted(step.name))
                 prefixes.add(NEWEST + quoted(f"{step.name}|"))
@@ -835,5 +835,5 @@ async def _steps_by_commit(
 
 def _with_input(group: list[Step], steps: list[Step]) -> list[Step]:
     """Put the input of an `@entrypoint` before its results: its own commit does not show it."""
-    inputs = [step for step in group if step.id.endswith(INPUT_STEP_SUFFIX) and step not in steps]
+    inputs = [step for step in group if is_separate_input(step) and step not in steps]
     return inputs + steps if steps else []

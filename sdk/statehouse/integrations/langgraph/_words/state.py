@@ -278,7 +278,7 @@ class StateFollower:
         passages = []
         for tasks in await reader.tasks(checkpoints):
             for task in tasks:
-                if task.id == step.id.partition("@")[0]:
+                if task.id == step.task_id:
                     passages.append(self._matcher.in_value("Send", task.values(SENDS)))
                     passages.append(self._matcher.in_value("field output", task.values(RETURN)))
         return best_of(passages)

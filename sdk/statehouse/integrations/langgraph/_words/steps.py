@@ -77,11 +77,10 @@ async def read_steps(
 def is_whole_run(step: Step) -> bool:
     """Return whether a step stands for nodes whose results were not stored one by one.
 
-    That is so with `durability="exit"`. Such a step has the plain id of a checkpoint. A single
-    task's step has the id TASK@COMMIT, and an id that the decoder had to make up has a slash.
+    That is so with `durability="exit"`.
     """
     is_node = step.name not in (INPUT, UPDATE, FORK, EARLIER, "")
-    return is_node and step.status == "completed" and "@" not in step.id and "/" not in step.id
+    return is_node and step.is_checkpoint
 
 
 async def _with_all_subgraphs(source: Source, page: Conversation) -> tuple[Conversation, int]:
