@@ -3,12 +3,16 @@
 The provider's log is the truth about which calls were given the words.
 """
 
+import asyncio
 import html
+import itertools
 import json
 import operator
 import re
+import shlex
 from typing import Annotated, TypedDict
 
+import httpx
 import pytest
 from langchain.agents import create_agent
 from langchain_core.documents import Document
@@ -21,15 +25,19 @@ from langchain_core.messages import (
 )
 from langchain_core.tools import tool
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.config import get_config
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli import main
+from statehouse.errors import NotFoundError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._decoder.requests import _ChainReader
 from statehouse.integrations.langgraph._format import requests as request_format
-from statehouse.integrations.langgraph._words.rows import ROWS_MAX
+from statehouse.integrations.langgraph._words.memories import VERSIONS_SEARCHED_MAX
+from statehouse.integrations.langgraph._words.rows import SCREEN_ROWS
 
+from statehouse import conversations
 from tests.frameworks.langgraph_support import Model, graph_of
 from tests.frameworks.logging_provider import LoggingProvider
 from tests.frameworks.model_requests_support import (
@@ -44,6 +52,7 @@ from tests.frameworks.model_requests_support import (
 )
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.shifted_cluster import ShiftedCluster
+from tests.helpers.waiting import eventually
 
 ALLERGY = "I am allergic to peanuts."
 DINNER = (ALLERGY, "Which starter?", "Which dessert?")
@@ -265,9 +274,7 @@ def test_a_run_that_is_one_step_still_has_all_its_calls(saver, server, follow):
     assert any('durability="exit"' in notice for notice in followed["notices"])
 
 
-def test_the_call_of_an_agent_that_hands_over_is_listed(saver, server, follow):
-    model = server.openai()
-
+def front_desk(saver, model):
     def triage(state):
         model.invoke(state["messages"])
         return Command(graph=Command.PARENT, goto="expert")
@@ -277,7 +284,11 @@ def test_the_call_of_an_agent_that_hands_over_is_listed(saver, server, follow):
 
     builder = StateGraph(MessagesState).add_node(expert).add_edge(START, "desk")
     builder.add_node("desk", chain(MessagesState, triage).compile())
-    say(builder.compile(checkpointer=saver), ALLERGY)
+    return builder.compile(checkpointer=saver)
+
+
+def test_the_call_of_an_agent_that_hands_over_is_listed(saver, server, follow):
+    say(front_desk(saver, server.openai()), ALLERGY)
     followed = follow("peanuts")
     assert given(followed) == logged(server, "peanuts") == ["yes", "no"]
     assert [call["node"] for call in calls_in(followed)] == ["desk > triage", "expert"]
@@ -339,9 +350,7 @@ def test_the_brief_lost_the_budget(saver, server, follow, capsys):
 # -- Other shapes
 
 
-def test_the_functional_api(saver, server, follow):
-    model = server.openai()
-
+def functional_workflow(saver, model):
     @task
     def shorten(text):
         return model.invoke(text).text
@@ -354,7 +363,11 @@ def test_the_functional_api(saver, server, follow):
     def workflow(text):
         return reply(shorten(text).result()).result()
 
-    workflow.invoke(ALLERGY, config_of(), durability="sync")
+    return workflow
+
+
+def test_the_functional_api(saver, server, follow):
+    functional_workflow(saver, server.openai()).invoke(ALLERGY, config_of(), durability="sync")
     followed = follow("peanuts")
     assert given(followed) == logged(server, "peanuts") == ["yes", "no"]
     assert changes(followed) == [("first seen", "input", "user message")]
@@ -422,6 +435,7 @@ def test_a_memory_was_overwritten_between_two_reads(statehouse, saver, follow, c
     ]
     assert given(followed) == ["no"]
     shown = explain(capsys, "t", "--text", "peanuts")
+    assert "dropped by v2" in shown
     assert "a later version of this memory, which did not have them" in shown
     assert "No step was found" not in shown
     # Another memory has these words, so the notice must not speak of all memories.
@@ -564,6 +578,277 @@ def test_a_persons_answer_is_not_attributed_to_a_call(saver, capsys):
     assert "No model call wrote this answer" in explain(capsys, "t", "--text", "peanuts")
 
 
+def test_the_answer_is_what_its_last_editor_left(saver, follow):
+    def draft(state):
+        return {"messages": [AIMessage("We agree. We cannot sign before the audit.")]}
+
+    def rewrite(state):
+        return {"messages": [AIMessage("We agree.", id=state["messages"][-1].id)]}
+
+    inner = chain(MessagesState, draft, rewrite)
+    for graph, node in (
+        (inner.compile(checkpointer=saver), "rewrite"),
+        (graph_of(inner.compile(), checkpointer=saver), "node > rewrite"),
+    ):
+        say(graph, "Reply to them.")
+        (answer,) = (item for item in follow("audit")["findings"] if item["kind"] == "answer")
+        assert (answer["node"], answer["passage"]["text"]) == (node, "We agree.")
+
+
+# -- From a line to the request of its step
+
+
+def tagging_model(server):
+    """Tells the provider which LangGraph task makes each request."""
+
+    def tag(request):
+        request.headers["x-task"] = get_config()["configurable"]["checkpoint_ns"]
+
+    return server.openai(http_client=httpx.Client(event_hooks={"request": [tag]}))
+
+
+def parallel_graders(saver, model):
+    def grade(state):
+        for number in range(6):
+            model.invoke(f"{state['topic']}, page {number}")
+
+    def idle(state):
+        return {"notes": ["peanuts"]}
+
+    builder = StateGraph(Research).add_node(grade).add_node(idle)
+    sends = [Send(node, {"topic": topic}) for node in ("grade", "idle") for topic in DINNER]
+    return builder.add_conditional_edges(START, lambda _: sends).compile(checkpointer=saver)
+
+
+CHAT = {"messages": [ALLERGY]}
+SHAPES = {
+    "summary": (summarizing_bot, {"messages": [*DINNER, "Four", "Five"]}, "peanuts"),
+    "grader": (corrective_retrieval, {"question": "Refund?"}, "90 days"),
+    "team": (supervised_team, CHAT, "passport"),
+    "handoff": (front_desk, CHAT, "peanuts"),
+    "research": (deep_research, CHAT, "peanuts"),
+    "parallel": (parallel_graders, CHAT, "peanuts"),
+    "functional": (functional_workflow, ALLERGY, "peanuts"),
+}
+
+
+@pytest.mark.parametrize(
+    "mode",
+    [
+        "async",
+        "exit",
+        *(pytest.param(mode, marks=pytest.mark.slow) for mode in ("sync", "asyncio")),
+    ],
+)
+@pytest.mark.parametrize("shape", SHAPES)
+def test_each_printed_commit_leads_to_the_calls_of_its_step(
+    statehouse, saver, server, capsys, shape, mode
+):
+    build, question, words = SHAPES[shape]
+    graph = build(saver, tagging_model(server))
+    if mode != "asyncio":
+        graph.invoke(question, config_of(), durability=mode)
+    else:
+        asyncio.run(graph.ainvoke(question, config_of()))
+
+    # A call belongs to the innermost of its tasks that has a stored result.
+    commits = {step.task_id: step.commit_ts for step in steps_of(statehouse) if step.is_task}
+    sent = {}
+    for _, headers, body in server.requests:
+        tasks = [segment.partition(":")[2] for segment in headers["x-task"].split("|")]
+        owner = next((commits[task] for task in reversed(tasks) if task in commits), None)
+        sent.setdefault(owner, []).append([item["content"] or "" for item in body["messages"]])
+
+    shown = explain(capsys, "t", "--text", words, "--full")
+    printed = {}
+    for commit in set(re.findall(r"ts=(\d+)", shown)):
+        code = main.run(["-o", "json", "explain", "t", "--at", commit, "--request"])
+        output = capsys.readouterr()
+        requests = json.loads(output.out) if code == 0 else []
+        texts = [[item["content"] for item in request["messages"]] for request in requests]
+        printed[int(commit)] = texts
+        if mode != "exit":
+            assert sorted(texts) == sorted(sent.get(int(commit), [])), shown
+        if not requests:
+            assert re.search("made no recorded model call|No model call was", output.err)
+    everything = itertools.chain.from_iterable
+    assert sorted(everything(printed.values())) == sorted(everything(sent.values()))
+
+
+class LateCheckpointSaver(StatehouseSaver):
+    """Commits the checkpoint that starts the node only after that node's result."""
+
+    def put(self, config, checkpoint, metadata, new_versions):
+        if metadata["step"] == 0:
+            prefix = f"langgraph/write//{checkpoint['id']}/"
+            eventually(lambda: self._clients.blocking.list_keys("t", prefix=prefix))
+        return super().put(config, checkpoint, metadata, new_versions)
+
+
+def test_a_result_that_was_committed_before_its_checkpoint(statehouse, follow, capsys):
+    say(bot(LateCheckpointSaver(statehouse, record_requests=True)), ALLERGY)
+    (call,) = calls_in(follow("peanuts"))
+    shown = explain(capsys, "t", "--at", str(call["commit_ts"]), "--request")
+    assert shown.startswith("===== call 1 of 1: node")
+
+
+def test_a_step_without_a_call_is_named(saver, follow, capsys):
+    say(bot(saver), *DINNER[:2])
+    at = str(follow("starter")["findings"][0]["commit_ts"])
+    shown = explain(capsys, "t", "--at", at, "--request", code=1)
+    assert shown == "[input] made no recorded model call in this step."
+    # Without --request, that commit selects the answer before it.
+    options = re.search(r"Use --request with (--at \d+)", explain(capsys, "t", "--at", at))[1]
+    assert explain(capsys, "t", "--request", *options.split()).endswith(f"[user] {ALLERGY}")
+
+
+def test_a_step_that_has_not_run_has_no_commit(saver, capsys):
+    def search(state):
+        return {"documents": PAGES}
+
+    graph = chain(Retrieval, search).compile(saver, interrupt_before=["search"])
+    graph.invoke({"question": "Refund?"}, config_of())
+    assert "last step [search] No" in explain(capsys, "t", "--text", "refund")
+
+
+# -- Memories that lost the words earlier
+
+
+def recalling_bot(saver, store):
+    def answer(state):
+        store.get(("diet",), "ada")
+        return {"messages": [scripted().invoke(state["messages"])]}
+
+    return chain(MessagesState, answer).compile(checkpointer=saver, store=store)
+
+
+def test_another_thread_dropped_the_words_from_a_memory(statehouse, saver, follow, capsys):
+    store = StatehouseStore(statehouse)
+    store.put(("diet",), "ada", {"text": ALLERGY})
+
+    def rewrite(state):
+        store.put(("diet",), "ada", {"text": scripted().invoke("Shorten the profile.").text})
+
+    rewriter = chain(MessagesState, rewrite).compile(checkpointer=saver, store=store)
+    say(rewriter, "Go", thread="night job")
+    saver.delete_thread("night job")
+    store.put(("diet",), "ada", {"text": "Is vegan."})
+    say(recalling_bot(saver, store), *DINNER[1:])
+
+    followed = follow("peanuts")
+    assert changes(followed) == [("overwritten", "answer", "memory diet/ada v1")]
+    assert [call["is_too_early"] for call in calls_in(followed)] == [False]
+    shown = explain(capsys, "t", "--text", "peanuts")
+    assert "were not found" not in shown
+    assert re.search(r"dropped by v2 in commit \d+ .* in thread night job \[rewrite\]", shown)
+    command = re.search("see: statehousectl explain (.* --request)", shown)[1]
+    assert explain(capsys, *shlex.split(command)).endswith("[user] Shorten the profile.")
+
+
+def test_a_deleted_memory_is_found_until_it_is_erased(statehouse, saver, capsys):
+    store = StatehouseStore(statehouse)
+    store.put(("diet",), "ada", {"text": ALLERGY})
+    store.delete(("diet",), "ada")
+    say(recalling_bot(saver, store), "Which dessert?")
+    assert "deleted by v2" in explain(capsys, "t", "--text", "peanuts")
+
+    assert main.run(["memory", "erase", "diet/ada", "--reason", "asked"]) == 0
+    store.put(("diet",), "ada", {"text": "Is vegan."})
+    say(recalling_bot(saver, store), "Which starter?")
+    shown = explain(capsys, "t", "--text", "peanuts")
+    assert "allergic" not in shown
+    assert "earlier versions of diet/ada that were erased" in shown
+
+
+def test_the_search_of_earlier_versions_says_where_it_stopped(statehouse, saver, follow):
+    store = StatehouseStore(statehouse)
+
+    def rewrite(first, count):
+        for text in (first, *map(str, range(count))):
+            store.put(("diet",), "ada", {"text": text})
+
+    rewrite("shrimp", 0)
+    rewrite("peanuts", VERSIONS_SEARCHED_MAX)
+    say(recalling_bot(saver, store), "One")
+    rewrite("olives", VERSIONS_SEARCHED_MAX)
+    say(recalling_bot(saver, store), "Two")
+    assert changes(follow("peanuts")) == [("overwritten", "answer", "memory diet/ada v2")]
+    assert changes(follow("olives")) == [("overwritten", "answer", "memory diet/ada v23")]
+    followed = follow("shrimp")
+    assert changes(followed) == []
+    notices = " ".join(followed["notices"])
+    assert "Also searched: 40 earlier versions of 1 memory" in notices
+    assert "Not searched: further versions of diet/ada" in notices
+
+
+def test_a_profile_that_each_turn_rewrites_takes_few_lines(statehouse, saver, capsys):
+    store = StatehouseStore(statehouse)
+
+    def rewrite(text):
+        store.put(("diet",), "ada", {"text": f"Avoids peanuts. {text}"})
+
+    def answer(state):
+        store.get(("diet",), "ada")
+        rewrite(len(state["messages"]))
+        return {"messages": [AIMessage("Try the 3 tarts.")]}
+
+    rewrite("")
+    say(chain(MessagesState, answer).compile(checkpointer=saver, store=store), *["Hi"] * 8)
+    shown = explain(capsys, "t")
+    assert re.findall(r"read diet/ada v(\d+)", shown) == ["8", "7", "6"]
+    assert "left out: 5 more versions of diet/ada" in shown
+    assert explain(capsys, "t", "--text", "peanuts").count("seen again") == 1
+
+
+# -- Deleted threads
+
+
+@pytest.mark.parametrize("has_own_key", [False, True])
+def test_a_deleted_thread_is_explained_as_it_was(statehouse, saver, capsys, browser, has_own_key):
+    say(bot(saver, keep=1), *DINNER)
+    commands = [["t"], ["t", "--text", "peanuts"], ["t", "--request"]]
+    before = [explain(capsys, *command) for command in commands]
+    if has_own_key:
+        statehouse.put("t", "rating", 1)
+    saver.delete_thread("t")
+    (deletion,) = statehouse.replay("t", last=1)
+    if has_own_key:
+        statehouse.put("t", "rating", 2)
+
+    for command, earlier in zip(commands, before, strict=True):
+        shown, _, notice = explain(capsys, *command).partition(" 't' was deleted at ")
+        assert shown == earlier
+        assert f"in commit {deletion.commit_ts}. This is how it was" in notice
+    for point in ("", f"&at={deletion.commit_ts}"):
+        page = text_of(get(browser, f"/agent?id=t&ns={statehouse.namespace}{point}"))
+        assert f"in commit {deletion.commit_ts}" in page
+        assert f"not sent user: {ALLERGY}" in page
+    assert "not given node" in text_of(find_ignored(browser, statehouse, "peanuts"))
+    with pytest.raises(NotFoundError):
+        conversations.read(statehouse, "t")
+    assert not conversations.chat_history(statehouse, "t").messages
+    assert not list(conversations.find_threads(statehouse))
+
+    say(bot(saver), "Hello again")
+    assert "deleted" not in explain(capsys, "t")
+
+
+@pytest.mark.parametrize("has_own_key", [False, True])
+def test_an_erased_thread_says_so(statehouse, capsys, browser, has_own_key):
+    saver = StatehouseSaver(statehouse, record_requests=True, erase_on_delete=True)
+    say(bot(saver), ALLERGY)
+    if has_own_key:
+        statehouse.put("t", "rating", 1)
+    saver.delete_thread("t")
+    for shown in (
+        explain(capsys, "t", code=1),
+        explain(capsys, "t", "--text", "allergic", code=1),
+        text_of(get(browser, f"/agent?id=t&ns={statehouse.namespace}")),
+    ):
+        assert "Its history was erased." in shown
+        assert "peanuts" not in shown
+
+
 # -- What cannot be read
 
 
@@ -594,18 +879,26 @@ def test_encrypted_steps_are_not_said_to_lack_the_words(statehouse, follow):
 
 
 @pytest.mark.slow
-def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch):
+def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch, capsys):
     with ShiftedCluster(1) as cluster, cluster.client() as client:
         say(bot(StatehouseSaver(client, record_requests=True), keep=3), *DINNER)
+        say(bot(StatehouseSaver(client)), ALLERGY, thread="gone")
+        StatehouseSaver(client).delete_thread("gone")
         cluster.trim(client)
         monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
         monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
         followed = follow("peanuts")
+        at = str(calls_in(followed)[0]["commit_ts"])
+        request = explain(capsys, "t", "--at", at, "--request")
+        deleted = explain(capsys, "gone", code=1)
     assert [(kind, place) for kind, _, place in changes(followed)] == [
         ("first seen", "user message")
     ]
     assert given(followed) == ["no"]
     assert "older history was trimmed" in " ".join(followed["notices"])
+    assert "call 1 of 1: node" in request
+    assert request.endswith("[user] Which dessert?")
+    assert "Retention has trimmed its history" in deleted
 
 
 def test_it_needs_words_and_a_thread(statehouse, saver, capsys):
@@ -655,10 +948,46 @@ def test_a_long_run_fits_a_screen_and_each_record_is_read_once(
 
     assert main.run(["explain", "t", "--text", "peanuts"]) == 0
     shown = capsys.readouterr().out
-    assert len(shown.splitlines()) <= ROWS_MAX
+    assert len(shown.splitlines()) <= SCREEN_ROWS
     assert "20 of the calls 1 to 39" in shown
     assert "10 of the calls 41 to 59" in shown
     assert explain(capsys, "t", "--text", "peanuts", "--full").count("given [") == len(truth)
+
+
+def test_a_long_pipeline_shows_each_loss_and_blames_no_earlier_call(
+    statehouse, saver, capsys, browser
+):
+    def agent(number):
+        def node(state):
+            scripted().invoke(state["question"])
+            return {"question": "A subpoena." if number in (3, 4, 8, 12) else "Growth."}
+
+        return f"agent{number}", node
+
+    builder = StateGraph(Retrieval).add_sequence([agent(number) for number in range(1, 17)])
+    builder.add_edge(START, "agent1").compile(saver).invoke({"question": "Buy?"}, config_of())
+    page = find_ignored(browser, statehouse, "subpoena")
+    for shown in (explain(capsys, "t", "--text", "subpoena"), text_of(page)):
+        assert re.findall(r"removed \[?agent(\d+)", shown) == ["5", "9", "13"]
+        assert shown.count("had not come up yet") == 3
+    marked = re.findall(r'class="missing">not given</span>\s*<span><b>agent(\d+)', page)
+    assert marked == ["6", "7", "8", "10", "11", "12", "14", "15", "16"]
+
+
+def test_the_first_and_the_last_of_many_removals_are_shown(saver, follow, capsys):
+    def trim(state):
+        return {"messages": [RemoveMessage(id=item.id) for item in state["messages"]]}
+
+    say(chain(MessagesState, trim).compile(checkpointer=saver), *[ALLERGY] * 9)
+    removals = [item for item in follow("peanuts")["findings"] if item["kind"] == "removed"]
+    shown = re.findall(r"removed \[trim\] ts=(\d+)", explain(capsys, "t", "--text", "peanuts"))
+    assert shown == [str(removals[index]["commit_ts"]) for index in (0, -1)]
+
+
+def test_a_run_that_is_one_step_had_its_question_before_its_calls(saver, follow):
+    bot(saver, keep=1).invoke({"messages": list(DINNER)}, config_of(), durability="exit")
+    (call,) = calls_in(follow("peanuts"))
+    assert (call["given"], call["is_too_early"]) == ("no", False)
 
 
 # -- The console

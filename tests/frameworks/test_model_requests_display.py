@@ -78,7 +78,7 @@ def test_the_whole_request_opens_as_text_and_as_json(saver, capsys, page, browse
     say(bot(saver, prompt=lambda: "Be <b>kind</b>.\nBe brief.", keep=1), *DINNER)
     text = "model: \n\n[system]\nBe <b>kind</b>.\nBe brief.\n\n[user]\nWhich dessert?"
     assert main.run(["explain", "t", "--request"]) == 0
-    assert capsys.readouterr().out == text + "\n"
+    assert capsys.readouterr().out == f"===== call 1 of 1: node\n{text}\n"
     assert main.run(["-o", "json", "explain", "t", "--request"]) == 0
     (request,) = json.loads(capsys.readouterr().out)
     assert request["messages"][1]["content"] == "Which dessert?"

@@ -1,5 +1,6 @@
 """`explain --text`, which shows where a thread had some words, and which calls were given them."""
 
+import shlex
 from collections.abc import Iterator
 from typing import Final
 
@@ -25,23 +26,27 @@ def print_followed_words(
         output.json_document(followed)
         return
     for row in rows_of(followed.findings, full=full):
-        for line in _lines(row):
+        for line in _lines(row, settings.client.namespace):
             click.echo(line)
     for notice in followed.notices:
         output.line(one_line(notice))
 
 
-def _lines(row: Row) -> Iterator[str]:
+def _lines(row: Row, namespace: str) -> Iterator[str]:
     """Yield the lines of a row. They are escaped and styled."""
-    parts = [row.detail]
-    if row.step is not None:
-        parts = [f"[{row.node}]", f"ts={row.step.commit_ts}", row.detail]
+    parts = [f"[{row.node}]", f"ts={row.commit_ts}" if row.commit_ts else "", row.detail]
     yield escape(f"{row.label:{_LABEL_WIDTH}}" + one_line("  ".join(filter(None, parts))))
+    indent = " " * (_LABEL_WIDTH + 2)
     if row.passage is not None:
-        indent = " " * (_LABEL_WIDTH + 2)
         yield indent + _styled(row.passage)
         if row.passage.is_scattered:
             yield f"{indent}({SCATTERED})"
+    if (write := row.dropped_by) is not None:
+        yield escape(indent + one_line(str(write)))
+        if write.step_commit_ts:
+            scope = [] if write.namespace == namespace else ["--namespace", write.namespace]
+            arguments = [write.agent_id, *scope, "--at", str(write.step_commit_ts), "--request"]
+            yield escape(indent + one_line(f"see: statehousectl explain {shlex.join(arguments)}"))
 
 
 def _styled(passage: Passage) -> str:

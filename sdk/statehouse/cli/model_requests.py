@@ -1,12 +1,15 @@
 """The part of `explain` that shows what a thread's model was given, and why a step failed."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from statehouse import Statehouse, conversations
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings
-from statehouse.conversations.model import Conversation, Message, Step
+from statehouse.conversations.model import INPUT, Conversation, Message, Step
+from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder import removals, request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import (
     CALLS_SHOWN,
@@ -14,13 +17,17 @@ from statehouse.integrations.langgraph._decoder.request_summary import (
     Line,
 )
 from statehouse.integrations.langgraph._decoder.requests import (
+    RecordedCall,
     StepRecord,
     answering_step,
     has_records,
+    read_commit_records,
     read_step_record,
     steps_by_end,
     steps_leading_to,
 )
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, WRITES, GraphKeys
+from statehouse.integrations.langgraph._words.model import node_of
 
 _QUESTION_WIDTH: Final = 200
 
@@ -32,10 +39,85 @@ class _Found(NamedTuple):
     notice: str = ""
 
 
-class ThreadRequests:
-    """The records that explain the end of a page of a LangGraph thread."""
+def print_requests_of_commit(settings: Settings, agent: str, commit_ts: int) -> bool:
+    """Print the whole requests of the steps whose results a commit stored. Fails if there are none.
 
-    def __init__(self, settings: Settings, page: Conversation, *, full: bool) -> None:
+    `explain --text` names each step by that commit. Returns False, and prints nothing, if the
+    commit stored no step of this LangGraph thread.
+    """
+    records = read_commit_records(settings.client, agent, commit_ts)
+    steps, has_results = _steps_of_commit(settings.client, agent, commit_ts)
+    if not (records or steps or has_results):
+        return False
+    calls = [call for record in records.values() for call in record.calls]
+    notices = [
+        request_summary.missing_notice(record, thread_has_records=True)
+        for record in records.values()
+        if record.problem
+    ]
+    if not notices:
+        for step in steps:
+            if not records.get(step.task_id, StepRecord()).calls:
+                notices.append(_no_call_notice(settings.client, agent, step))
+    notice = "\n".join(dict.fromkeys(notices))
+    if not calls:
+        output.fail(notice or f"No model call was recorded for the step of commit {commit_ts}.")
+    if notice:
+        output.note(notice)
+    _print_calls(settings, calls)
+    return True
+
+
+def _steps_of_commit(client: Statehouse, agent: str, commit_ts: int) -> tuple[list[Step], bool]:
+    """Return the steps of a commit, and whether it has the result of any task.
+
+    A result cannot be decoded as a step if its worker was killed before it stored the checkpoint.
+    """
+    steps: list[Step] = []
+    keys: list[str] = []
+    with suppress(NotFoundError, TrimmedError):
+        events = list(client.replay(agent, commit_ts, commit_ts, preview_bytes=0))
+        keys = [item.key for event in events for item in event.operations if not item.deleted]
+        for commit in conversations.decode_commits(client, agent, events).values():
+            if commit.framework == "langgraph":
+                steps += [step for step in commit.steps if step.commit_ts == commit_ts]
+        checkpoints = [key for key in keys if key.startswith(CHECKPOINTS)]
+        if checkpoints and not steps:
+            # The input of an `@entrypoint` is stored in a checkpoint, and only a page shows it.
+            graph, _ = GraphKeys.of_checkpoint(agent, checkpoints[-1])
+            page = conversations.read(
+                client, agent, commit_ts, path=graph.ns, limit=1, with_abandoned=False
+            )
+            inputs = [step for step in page.steps if step.name == INPUT]
+            steps = [step for step in inputs if step.commit_ts == commit_ts]
+    return steps, any(key.startswith(WRITES) for key in keys)
+
+
+def _no_call_notice(client: Statehouse, agent: str, step: Step) -> str:
+    notice = one_line(f"[{node_of(step)}] made no recorded model call in this step.")
+    if request_summary.has_answer(step) and not has_records(client, agent, step.commit_ts):
+        return f"{notice} {request_summary.NOT_RECORDING}"
+    return notice
+
+
+def _print_calls(settings: Settings, calls: Sequence[RecordedCall]) -> None:
+    requests = [call.request() for call in calls]
+    if settings.json:
+        output.json_document(requests)
+        return
+    for number, request in enumerate(requests, 1):
+        output.line(f"===== call {number} of {len(requests)}: {one_line(request.node)}")
+        output.line("\n".join(request.lines()))
+
+
+class ThreadRequests:
+    """The records that explain the end of a page of a LangGraph thread.
+
+    `at` is the commit that the user passed as `--at`, or 0.
+    """
+
+    def __init__(self, settings: Settings, page: Conversation, at: int, *, full: bool) -> None:
+        self._at = at
         self._settings = settings
         self._page = page
         self._full = full
@@ -51,18 +133,12 @@ class ThreadRequests:
     def print_requests(self) -> None:
         """Print the whole of those requests. Fails if there are none."""
         records, notice = self._find(with_previous=False)
-        requests = [call.request() for _, record in records for call in record.calls]
-        if not requests:
+        calls = [call for _, record in records for call in record.calls]
+        if not calls:
             output.fail(notice or "The thread has no recorded request at that point.")
         for line in filter(None, [notice, *(_earlier_calls_notice(item) for _, item in records)]):
             output.note(line)
-        if self._settings.json:
-            output.json_document(requests)
-            return
-        for number, request in enumerate(requests, 1):
-            if len(requests) > 1:
-                output.line(f"===== call {number} of {len(requests)}: {one_line(request.node)}")
-            output.line("\n".join(request.lines()))
+        _print_calls(self._settings, calls)
 
     def _find(self, *, with_previous: bool) -> _Found:
         """Return the record of a failed step that called a model, or else of the last answer."""
@@ -78,7 +154,7 @@ class ThreadRequests:
         record = self._read(answering, with_previous=with_previous)
         if record.calls:
             return _Found([(answering, record)])
-        is_recorded = has_records(self._settings.client, self._page.agent_id)
+        is_recorded = has_records(self._settings.client, self._page.agent_id, self._page.commit_ts)
         notice = request_summary.missing_notice(record, thread_has_records=is_recorded)
         if record.problem or not is_recorded:
             return _Found([], notice)
@@ -176,7 +252,15 @@ class ThreadRequests:
                 yield one_line(comparison.heading)
                 yield from _labelled(comparison.all_changes if self._full else comparison.changes)
         if any(summary.is_readable for summary in summaries):
-            yield "Add --request for all that the model was given."
+            yield self._request_hint(found)
+
+    def _request_hint(self, found: _Found) -> str:
+        commits = list(dict.fromkeys(step.commit_ts for step, _ in found.records))
+        if not self._at or commits == [self._at]:
+            return "Add --request for all that the model was given."
+        # With --request, the commit that was given may select another step than these.
+        options = " or ".join(f"--at {commit_ts}" for commit_ts in commits)
+        return f"Use --request with {options} for all that the model was given."
 
     def _traceback_lines(self) -> Iterator[str]:
         failed = self._failed_step()

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from statehouse import (
     AsyncStatehouse,
@@ -24,6 +24,7 @@ from statehouse._session.downloads import without_large_previews
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
+from statehouse.conversations._threads.deleted import Deletion, find_deletion
 from statehouse.conversations._threads.reading import read_for_display
 from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse.models import (
@@ -284,6 +285,18 @@ class NamespaceView:
             return await self.decode(conversations.list_paths, agent_id, self.head)
         return []
 
+    async def open_thread(self, agent_id: str) -> "ThreadView":
+        """Return how to read an agent's conversations, also if it is a thread that was deleted."""
+        if paths := await self.list_conversations(agent_id):
+            return ThreadView(self, paths, None)
+        deletion = None
+        with suppress(PermissionDeniedError, PointOutOfRangeError):
+            deletion = await self.decode(find_deletion, agent_id, self.head)
+        if deletion is None or deletion.history != "kept":
+            return ThreadView(self, [], deletion)
+        before = _ViewBeforeDeletion(self, deletion)
+        return ThreadView(before, await before.list_conversations(agent_id), deletion)
+
     async def conversation(
         self,
         agent_id: str,
@@ -417,6 +430,31 @@ class NamespaceView:
         return await self.client.scan_prefix(
             agent_id, prefix, preview_bytes=PREVIEW_BYTES, **options
         )
+
+
+class _ViewBeforeDeletion(NamespaceView):
+    """The namespace just before a thread was deleted. Any later point shows the thread's end."""
+
+    def __init__(self, latest: NamespaceView, deletion: Deletion) -> None:
+        super().__init__(latest.client, latest.namespace, deletion.last_intact_ts)
+        self._latest = latest
+
+    def point(self, at: int | None) -> int:
+        return min(self._latest.point(at), self.head)
+
+
+class ThreadView(NamedTuple):
+    """How to read an agent's conversations.
+
+    Attributes:
+        view: The view to read them from. For a deleted thread, it ends just before the deletion.
+        paths: Their paths. Empty if there is no conversation to show.
+        deletion: The thread's deletion, if it was deleted.
+    """
+
+    view: NamespaceView
+    paths: list[str]
+    deletion: Deletion | None
 
 
 def key_group_of(key: str) -> str:

@@ -30,7 +30,7 @@ _HEADERS: Final = {
 
 async def show(context: RequestContext) -> Response:
     """Return a value as plain text, or a message's image in one of the formats without scripts."""
-    view = await context.view()
+    view = await context.thread_view()
     agent_id, path = context.text("id"), context.text("path")
     if checkpoint_id := context.text("summarized"):
         conversation = await view.conversation(agent_id, view.head, path, None, checkpoint_id)

@@ -88,7 +88,7 @@ def _may_have_long_turn(transcript: Transcript) -> bool:
 
 async def open_numbered_step(context: RequestContext, page: str) -> Response:
     """Redirect from a step's number to its lasting address: a new branch reuses numbers."""
-    view, number = await context.view(), context.number("n") or 0
+    view, number = await context.thread_view(), context.number("n") or 0
     outline = await _whole_outline(context, view)
     steps = outline.steps if outline else []
     if not 1 <= number <= len(steps):

@@ -49,7 +49,7 @@ def read_panel(
     # The calls of a subgraph are shown with its own steps.
     if record.problem or (is_answer and not record.calls and not step.subgraphs):
         notice = request_summary.missing_notice(
-            record, thread_has_records=has_records(client, agent_id)
+            record, thread_has_records=has_records(client, agent_id, page.commit_ts)
         )
     history = removals.History()
     if request_summary.needs_removals(record):

@@ -109,6 +109,10 @@ class Decoder(ABC):
         """Return False if a quick check shows that no step since a commit_ts is abandoned."""
         return True
 
+    async def keys_deleted_at(self, source: Source) -> int:
+        """Return the commit that began to delete a thread without removing its agent, or 0."""
+        return 0
+
     async def read_for_display(
         self, source: Source, paths: list[str], path: str, limit: int, before: str | None
     ) -> Conversation:

@@ -240,9 +240,13 @@ def answering_step(page: Conversation) -> Step | None:
 
 
 @for_both_clients
-async def has_records(client: AsyncStatehouse, agent_id: str) -> bool:
-    """Return whether a thread has any records now."""
-    return bool(await client.list_keys(agent_id, prefix=REQUESTS, limit=1, reverse=True))
+async def has_records(client: AsyncStatehouse, agent_id: str, at: int) -> bool:
+    """Return whether a thread has any records now, or had any at a point before its deletion."""
+    for point in (None, at):
+        with suppress(TrimmedError):
+            if await client.list_keys(agent_id, prefix=REQUESTS, limit=1, reverse=True, at=point):
+                return True
+    return False
 
 
 @for_both_clients
@@ -256,10 +260,37 @@ async def read_step_record(
     serde: Any = None,
 ) -> StepRecord:
     """Read the record in a step's commit, with at most the last `limit` calls."""
-    source = Source(client, agent_id, step.commit_ts)
+    reader = await _chain_of_commit(Source(client, agent_id, step.commit_ts), serde)
+    if isinstance(reader, StepRecord):
+        return reader
+    # The earlier calls of a trimmed commit are trimmed too.
+    is_trimmed = reader.source.commit_ts != step.commit_ts
+    return await reader.record_of(step, limit, with_previous=with_previous and not is_trimmed)
+
+
+@for_both_clients
+async def read_commit_records(
+    client: AsyncStatehouse, agent_id: str, commit_ts: int
+) -> dict[str, StepRecord]:
+    """Read all records in a commit, by the `task_id` of their steps. Parallel tasks can share one.
+
+    This needs no checkpoint: with `durability="async"`, a task's result can be committed before
+    the checkpoint that started it. If the whole commit cannot be read, the only key is "".
+    """
+    reader = await _chain_of_commit(Source(client, agent_id, commit_ts), None)
+    if isinstance(reader, StepRecord):
+        return {"": reader} if reader.problem else {}
+    return {
+        task_id: await reader.record_of(Step(task_id, commit_ts), None, with_previous=False)
+        for task_id in reader.task_ids_in(commit_ts)
+    }
+
+
+async def _chain_of_commit(source: Source, serde: Any) -> _ChainReader | StepRecord:
+    """Read the chain that has a commit's records, or else return what stands for each of them."""
     try:
-        events = client.replay(
-            agent_id, step.commit_ts, step.commit_ts, prefix=REQUESTS, preview_bytes=0
+        events = source.client.replay(
+            source.agent_id, source.commit_ts, source.commit_ts, prefix=REQUESTS, preview_bytes=0
         )
         operations = [operation async for event in events for operation in event.operations]
         written = [item for item in operations if record_number(item.key) and not item.deleted]
@@ -267,22 +298,21 @@ async def read_step_record(
             return StepRecord(problem=_REASONS["erased"])
         if not written:
             return StepRecord()
-        reader = await _ChainReader.read(source, chain_of(written[-1].key), serde)
+        return await _ChainReader.read(source, chain_of(written[-1].key), serde)
     except TrimmedError:
-        return await _read_remaining(source, step, limit, serde)
-    return await reader.record_of(step, limit, with_previous=with_previous)
+        return await _remaining_chain(source, serde)
 
 
-async def _read_remaining(source: Source, step: Step, limit: int | None, serde: Any) -> StepRecord:
-    """Read the record of a step whose commit was trimmed. The newest chain outlives its commits."""
-    source = replace(source, commit_ts=(await source.client.head()).commit_ts)
+async def _remaining_chain(trimmed: Source, serde: Any) -> _ChainReader | StepRecord:
+    """Do the same for a commit that was trimmed. The newest chain outlives its commits."""
+    source = replace(trimmed, commit_ts=(await trimmed.client.head()).commit_ts)
     keys = await source.keys(REQUESTS, limit=1, reverse=True)
     if not keys:
         return StepRecord()
     reader = await _ChainReader.read(source, chain_of(keys[0]), serde)
-    if step.commit_ts < reader.first_commit_ts:
+    if trimmed.commit_ts < reader.first_commit_ts:
         return StepRecord(problem=_REASONS["trimmed"])
-    return await reader.record_of(step, limit, with_previous=False)
+    return reader
 
 
 class StepRecords:
@@ -328,7 +358,7 @@ class StepRecords:
         return await reader.record_of(step, None, with_previous=False)
 
     async def _remaining(self, step: Step) -> StepRecord:
-        """Like `_read_remaining`, for a step whose commit was trimmed."""
+        """Like `_remaining_chain`, for a step whose commit was trimmed."""
         if self._newest is None:
             head_ts = (await self._source.client.head()).commit_ts
             keys = await replace(self._source, commit_ts=head_ts).keys(
@@ -392,6 +422,9 @@ class _ChainReader:
 
     def _decode(self, kind: str, data: bytes) -> Any:
         return loads(kind, data) if self.serde is None else self.serde.loads_typed((kind, data))
+
+    def task_ids_in(self, commit_ts: int) -> list[str]:
+        return [task_id for task_id, recorded_at in self._records if recorded_at == commit_ts]
 
     async def record_of(self, step: Step, limit: int | None, *, with_previous: bool) -> StepRecord:
         content = self._records.get((step.task_id, step.commit_ts))

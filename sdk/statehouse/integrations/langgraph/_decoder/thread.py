@@ -16,6 +16,7 @@ from statehouse.conversations._files import FILES
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
+    THREAD_DELETED,
     AbandonedBranch,
     Conversation,
     Interrupt,
@@ -182,6 +183,16 @@ class LangGraphDecoder(Decoder):
     async def may_have_abandoned(self, source: Source, since: int) -> bool:
         """Look for a branch among the checkpoints, without reading any message."""
         return await may_have_branched(GraphReader(source, ""), since)
+
+    async def keys_deleted_at(self, source: Source) -> int:
+        """Look at `NEWEST`, which is the first key that a deletion deletes."""
+        versions = source.client.history(
+            source.agent_id, NEWEST, end_ts=source.commit_ts, reverse=True, limit=1
+        )
+        for last in [version async for version in versions]:
+            if not last.exists and last.metadata.reason == THREAD_DELETED:
+                return last.commit_ts
+        return 0
 
     async def read_for_display(
         self, source: Source, paths: list[str], path: str, limit: int, before: str | None

@@ -21,9 +21,15 @@ from statehouse.integrations.langgraph._decoder.requests import (
     RecordedCall,
     StepRecords,
     has_records,
+    steps_by_end,
 )
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
-from statehouse.integrations.langgraph._words.matching import Matcher, unreadable_parts
+from statehouse.integrations.langgraph._words.matching import (
+    INTERRUPT_ANSWER,
+    USER_MESSAGE,
+    Matcher,
+    unreadable_parts,
+)
 from statehouse.integrations.langgraph._words.model import (
     LOSSES,
     Finding,
@@ -90,12 +96,20 @@ async def follow_words(
         findings += await state.changes_of(step)
         if step is thread.end:
             findings.append(Finding(thread.end_kind, step, node_of(step), _start_of_result(step)))
-    notices = list(_notices_of_absence(thread, findings))
+    if not any(finding.kind == "first seen" for finding in findings):
+        progress("searching earlier versions of the memories")
+        losses = await state.earlier_versions.losses_before(state.readings.values())
+        # A step reads its memories before it does anything else.
+        positions = {id(step): position for position, step in enumerate(thread.steps)}
+        findings = sorted([*losses, *findings], key=lambda finding: positions[id(finding.step)])
+    notices = [*_notices_of_absence(thread, findings), *state.earlier_versions.notices()]
     if not calls.recorded_steps and not calls.problems:
-        may_record = thread.has_lost_history or await has_records(client, agent_id)
+        may_record = thread.has_lost_history or await has_records(
+            client, agent_id, thread.source.commit_ts
+        )
         notices.append(_NO_CALLS if may_record else _NOT_RECORDING)
     notices += _notices_of_gaps(thread, state, calls)
-    return FollowedWords(text, tuple(findings), (*notices, _REWORDING))
+    return FollowedWords(text, _with_early_calls_marked(findings), (*notices, _REWORDING))
 
 
 class _CallFollower:
@@ -179,6 +193,27 @@ class _CallFollower:
         return passage is not None, passage
 
 
+def _with_early_calls_marked(findings: Sequence[Finding]) -> tuple[Finding, ...]:
+    """Mark the calls that lacked the words before anything had them. Those lost nothing."""
+    early_count = 0
+    for finding in findings:
+        if finding.kind == "first seen" or finding.kind in LOSSES or finding.given == "yes":
+            break
+        early_count += 1
+    # What a person wrote is listed with a step's result, but the step had it when it began. For
+    # example, a run with `durability="exit"` is one step, with both the question and the calls.
+    informed: set[int] = set()
+    for first in findings[early_count : early_count + 1]:
+        is_input = first.passage and first.passage.place in (USER_MESSAGE, INTERRUPT_ANSWER)
+        if first.kind == "first seen" and is_input:
+            informed = {id(step) for step in steps_by_end([first.step])}
+    marked = [
+        replace(item, is_too_early=item.given == "no" and id(item.step) not in informed)
+        for item in findings[:early_count]
+    ]
+    return (*marked, *findings[early_count:])
+
+
 def _start_of_result(step: Step) -> Passage | None:
     """Return the start of a step's error, of its answer, or else of the longest thing it wrote."""
     answers = [item.text for item in step.messages if item.role == "assistant" and item.text]
@@ -191,7 +226,7 @@ def _start_of_result(step: Step) -> Passage | None:
 
 def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Iterator[str]:
     kinds = {finding.kind for finding in findings}
-    if "first seen" not in kinds:
+    if kinds.isdisjoint({"first seen", "overwritten"}):
         yield _NOT_SEEN
     elif kinds.isdisjoint(LOSSES):
         yield _NOT_REMOVED

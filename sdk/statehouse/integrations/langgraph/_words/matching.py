@@ -19,6 +19,9 @@ from statehouse.integrations.langgraph._decoder.serialization import message_of
 from statehouse.integrations.langgraph._format.requests import Part
 from statehouse.integrations.langgraph._words.model import Passage
 
+INTERRUPT_ANSWER: Final = "answer to an interrupt"
+USER_MESSAGE: Final = "user message"
+
 _ENCODING_FIELDS: Final = frozenset(
     {"id", "tool_use_id", "call_id", "type", "index", "signature", "base64", "image_url"}
     | {"mime_type", "media_type", "cache_control", "encrypted_content", "file_data", "input_audio"}
@@ -100,7 +103,7 @@ class Matcher:
         """Search all that a step produced, and the answers that a person gave it."""
         return best_of(
             [
-                *(self.in_value("answer to an interrupt", answer) for answer in step.answers),
+                *(self.in_value(INTERRUPT_ANSWER, answer) for answer in step.answers),
                 self.in_messages(step.messages),
                 *self.in_fields(step).values(),
                 *self.in_files(step).values(),
@@ -180,6 +183,8 @@ def _decode_python_escapes(text: str) -> str:
 def _place_of(message: Message) -> str:
     if message.role == "tool":
         return "tool result"
+    if message.role == "user":
+        return USER_MESSAGE
     return "message" if message.role == "unknown" else f"{message.role} message"
 
 

@@ -1,8 +1,10 @@
 """What following some words through a thread finds. `explain --text -o json` prints it."""
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from datetime import datetime
 from typing import Any, Final, Literal
 
+from statehouse._values.formatting import format_ts
 from statehouse.conversations._threads.text_search import Excerpt
 from statehouse.conversations.model import Step
 
@@ -42,6 +44,41 @@ class Passage:
 
 
 @dataclass(frozen=True, slots=True)
+class MemoryWrite:
+    """The write after which a memory no longer had the words.
+
+    Attributes:
+        version: The version that it made.
+        commit_ts: Its commit.
+        committed_at: The time of that commit.
+        is_deletion: Whether it deleted the memory.
+        author: Its thread and node, or else its actor and reason. Empty if nothing is known.
+        namespace: The namespace of that thread, or "" if no step is known to have made the write.
+        agent_id: That thread, or "".
+        step_commit_ts: The commit of that step, or 0.
+    """
+
+    version: int
+    commit_ts: int
+    committed_at: datetime | None
+    is_deletion: bool
+    author: str
+    namespace: str = ""
+    agent_id: str = ""
+    step_commit_ts: int = 0
+
+    def __str__(self) -> str:
+        action = "deleted" if self.is_deletion else "dropped"
+        what = f"{action} by v{self.version} in commit {self.commit_ts}"
+        return "  ".join(filter(None, [what, format_ts(self.committed_at), self.author]))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields as JSON-compatible data."""
+        committed_at = self.committed_at.isoformat() if self.committed_at else None
+        return asdict(self) | {"committed_at": committed_at}
+
+
+@dataclass(frozen=True, slots=True)
 class Finding:
     """One thing that a step did with the words.
 
@@ -59,6 +96,8 @@ class Finding:
         given: Whether a call's request had the words.
         result_had_words: If it did, whether the result of its step had them. None if unknown.
         result: Where that result had them.
+        is_too_early: If a request did not have them, whether they had not come up by then.
+        dropped_by: If they were `overwritten`, the write that did it, unless that is too far back.
     """
 
     kind: Kind
@@ -70,6 +109,8 @@ class Finding:
     given: Given | None = None
     result_had_words: bool | None = None
     result: Passage | None = None
+    is_too_early: bool = False
+    dropped_by: MemoryWrite | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that apply to its kind, as JSON-compatible data."""
@@ -82,9 +123,12 @@ class Finding:
         }
         if self.kind in ("removed", "not returned"):
             fields["still_in"] = list(self.still_in)
+        if self.kind == "overwritten":
+            fields["dropped_by"] = self.dropped_by.to_dict() if self.dropped_by else None
         if self.kind == "call":
             fields["number"] = self.number
             fields["given"] = self.given
+            fields["is_too_early"] = self.is_too_early
             fields["result_had_words"] = self.result_had_words
             fields["result"] = self.result.to_dict() if self.result else None
         return fields

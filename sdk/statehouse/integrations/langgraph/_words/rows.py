@@ -1,14 +1,14 @@
-"""Describes findings in rows that fit a screen. `explain` and the console show the same rows."""
+"""Describes findings in a few rows. `explain` and the console show the same rows."""
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
 from typing import Final
 
 from statehouse.conversations.model import Step
-from statehouse.integrations.langgraph._words.model import LOSSES, Finding, Passage
+from statehouse.integrations.langgraph._decoder.steps import is_separate_input
+from statehouse.integrations.langgraph._words.model import LOSSES, Finding, MemoryWrite, Passage
 
-ROWS_MAX: Final = 14
+SCREEN_ROWS: Final = 14
 SCATTERED: Final = 'the other words are elsewhere in this text; put a "phrase" in quotes'
 
 _CALL_LABELS: Final = {"yes": "given", "no": "not given", "not recorded": "not recorded"}
@@ -22,45 +22,65 @@ class Row:
     Attributes:
         label: A word or two, such as `not given`.
         node: Where it happened.
-        step: The step to open, or None if the row only counts omitted ones.
+        step: The step to open.
         detail: Which calls it stands for, and what became of the words.
         passage: The text to show, unless an earlier row has it.
-        is_loss: Whether the words are missing here.
+        is_loss: Whether the words are missing here, after they had come up.
+        dropped_by: The write that took them out of a memory, if that is known.
     """
 
     label: str
     node: str
-    step: Step | None
+    step: Step
     detail: str = ""
     passage: Passage | None = None
     is_loss: bool = False
+    dropped_by: MemoryWrite | None = None
+
+    @property
+    def commit_ts(self) -> int | None:
+        """The commit that selects its step. None if no result is stored, as for a pending step."""
+        step = self.step
+        is_stored = step.is_task or step.is_checkpoint or is_separate_input(step)
+        return step.commit_ts if is_stored else None
 
 
 def rows_of(findings: Sequence[Finding], *, full: bool = False) -> list[Row]:
-    """Return a row for each finding if `full`, and otherwise at most `ROWS_MAX` rows.
+    """Return a row for each finding if `full`, and otherwise one for those that are alike.
 
-    Neighbors that are alike always share a row. If that leaves too many, as when two agents take
-    turns for hours, all that are alike share one, at the place of the first.
+    Neighbors that are alike always share a row. If that leaves more than `SCREEN_ROWS`, as when two
+    agents take turns for hours, all that are alike share one, at the place of the first. No row is
+    left out, so a graph with many nodes has many rows.
     """
-    if full:
-        return _without_repeated_passages([_row([finding]) for finding in findings])
-    groups = [list(group) for _, group in groupby(findings, _likeness)]
-    if len(groups) > ROWS_MAX:
-        alike: dict[Hashable, list[Finding]] = {}
-        for finding in findings:
-            alike.setdefault(_likeness(finding), []).append(finding)
-        groups = list(alike.values())
-    rows = [_row(group) for group in groups]
-    if len(rows) > ROWS_MAX:
-        start, end = ROWS_MAX // 2, len(rows) - ROWS_MAX // 2 + 1
-        omitted = Row("...", "", None, f"{end - start} more rows, which `explain --full` shows")
-        rows = [*rows[:start], omitted, *rows[end:]]
-    return _without_repeated_passages(rows)
+    groups = [[finding] for finding in findings] if full else _groups(findings, only_neighbors=True)
+    if not full and len(groups) > SCREEN_ROWS:
+        groups = _groups(findings, only_neighbors=False)
+    return _without_repeated_passages([_row(group) for group in groups])
+
+
+def _groups(findings: Sequence[Finding], *, only_neighbors: bool) -> list[list[Finding]]:
+    """Group the findings that are alike. The first loss of each sort has a group of its own."""
+    groups: list[list[Finding]] = []
+    open_groups: dict[Hashable, list[Finding]] = {}
+    known: set[Hashable] = set()
+    for finding in findings:
+        likeness = _likeness(finding)
+        group = open_groups.get(likeness)
+        if group is None or (only_neighbors and group is not groups[-1]):
+            group = []
+            groups.append(group)
+        group.append(finding)
+        if finding.kind not in LOSSES or likeness in known:
+            open_groups[likeness] = group
+        known.add(likeness)
+    return groups
 
 
 def _likeness(finding: Finding) -> Hashable:
-    place = finding.passage.place if finding.passage and finding.kind != "call" else ""
-    return finding.kind, finding.node, place, finding.given, finding.result_had_words
+    # Only losses differ by their place: each turn may see the words in a new version of a memory.
+    place = finding.passage.place if finding.passage and finding.kind in LOSSES else ""
+    verdict = finding.given, finding.result_had_words, finding.is_too_early
+    return finding.kind, finding.node, place, verdict
 
 
 def _row(group: Sequence[Finding]) -> Row:
@@ -76,9 +96,15 @@ def _row(group: Sequence[Finding]) -> Row:
         details.append(f"the last of {len(group):,} times")
     if outcome := _outcome(shown, step_count=len({finding.step.id for finding in group})):
         details.append(outcome)
-    is_loss = shown.kind in LOSSES or shown.given == "no"
-    label = _CALL_LABELS[shown.given] if shown.given else shown.kind
-    return Row(label, shown.node, shown.step, "; ".join(details), shown.passage, is_loss)
+    return Row(
+        label=_CALL_LABELS[shown.given] if shown.given else shown.kind,
+        node=shown.node,
+        step=shown.step,
+        detail="; ".join(details),
+        passage=shown.passage,
+        is_loss=shown.kind in LOSSES or (shown.given == "no" and not shown.is_too_early),
+        dropped_by=shown.dropped_by,
+    )
 
 
 def _call_numbers(calls: Sequence[Finding]) -> str:
@@ -98,6 +124,8 @@ def _outcome(finding: Finding, step_count: int) -> str:
         return f"{result} had them{place}"
     if finding.result_had_words is False:
         return f"{result} did not have them"
+    if finding.is_too_early:
+        return "the words had not come up yet"
     parts = []
     if finding.kind == "not returned":
         parts.append("its subgraph had them, and its result did not")

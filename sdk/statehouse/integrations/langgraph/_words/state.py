@@ -23,6 +23,7 @@ from statehouse.integrations.langgraph._words.matching import (
     best_of,
     unreadable_parts,
 )
+from statehouse.integrations.langgraph._words.memories import EarlierVersions, Reading
 from statehouse.integrations.langgraph._words.model import Finding, Kind, Passage, node_of
 from statehouse.integrations.langgraph._words.steps import ThreadSteps, is_whole_run
 from statehouse.models.events import Read
@@ -55,11 +56,15 @@ class StateFollower:
     Attributes:
         unread_fields: The fields that had the words, and whose later value cannot be read.
         unread_memories: The versions of memories that were read, and cannot be read now.
+        earlier_versions: The search of the versions that no step read.
+        readings: The reads of each memory, oldest first.
     """
 
     def __init__(self, thread: ThreadSteps, matcher: Matcher) -> None:
         self.unread_fields: set[str] = set()
         self.unread_memories: set[tuple[str, str, str, int]] = set()
+        self.earlier_versions = EarlierVersions(thread.source.client, matcher)
+        self.readings: dict[tuple[str, str, str], list[Reading]] = defaultdict(list)
         self._thread = thread
         self._matcher = matcher
         self._graphs: dict[str, _Holders] = defaultdict(_Holders)
@@ -148,12 +153,17 @@ class StateFollower:
         passage = best_of(passages.values())
         if passage and not self._has_words(step.path):
             findings.append(Finding(self._sighting(), readers[0], nodes, passage))
-        for lost in self._overwritten(passages):
-            findings.append(Finding("overwritten", readers[0], nodes, lost))
+        for read, lost in self._overwritten(passages):
+            write = await self.earlier_versions.write_that_dropped(read)
+            findings.append(Finding("overwritten", readers[0], nodes, lost, dropped_by=write))
+        for read in reads:
+            memory = read.namespace, read.agent_id, read.key
+            if (*memory, read.version) not in self.unread_memories:
+                self.readings[memory].append(Reading(read, readers[0], nodes))
         return findings
 
-    def _overwritten(self, passages: Mapping[Read, Passage | None]) -> list[Passage]:
-        """Note which memories have the words. Return the old passages of those that lost them."""
+    def _overwritten(self, passages: Mapping[Read, Passage | None]) -> list[tuple[Read, Passage]]:
+        """Note which memories have the words. Return those that lost them, with the old passage."""
         lost = []
         for read, passage in passages.items():
             memory = read.namespace, read.agent_id, read.key
@@ -163,7 +173,7 @@ class StateFollower:
             elif is_readable and memory in self._memories_with_words:
                 earlier_read, earlier_passage = self._memories_with_words[memory]
                 if read.version > earlier_read.version:
-                    lost.append(earlier_passage)
+                    lost.append((read, earlier_passage))
                     del self._memories_with_words[memory]
         return lost
 

@@ -139,11 +139,27 @@ def _end_of(page: Conversation, steps: Sequence[Step], step_id: str) -> tuple[St
             # The other tasks of a failed step are cancelled, and count as failed too.
             failed = [step for step in steps_by_end(run.steps) if step.status == "failed"]
             return min(failed, key=lambda step: step.error.startswith("CancelledError")), "failed"
-    answering = answering_step(page)
+    answering = _last_editor(page, steps) or answering_step(page)
     recent = steps_by_end(page.steps[-ANSWER_LOOKBACK_STEPS:])
     if any(step is answering for step in recent):
         return answering, "answer"
     return (steps[-1] if steps else None), "last step"
+
+
+def _last_editor(page: Conversation, steps: Sequence[Step]) -> Step | None:
+    """Return the step that gave the last answer its final text, if that answer has an id.
+
+    A later step may have the same text again, as the caller of a subgraph does.
+    """
+    answers = [message for message in page.messages if message.role == "assistant"]
+    if not answers or not answers[-1].id:
+        return None
+    answer, editor = answers[-1], None
+    for step in steps:
+        for message in step.messages:
+            if message.id == answer.id:
+                editor = (editor or step) if message.text == answer.text else None
+    return editor
 
 
 def _turn_start(page: Conversation, end: Step | None) -> int:
