@@ -34,8 +34,10 @@ from statehouse.errors import NotFoundError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._decoder.requests import _ChainReader
 from statehouse.integrations.langgraph._format import requests as request_format
+from statehouse.integrations.langgraph._words.following import follow_words
 from statehouse.integrations.langgraph._words.memories import VERSIONS_SEARCHED_MAX
 from statehouse.integrations.langgraph._words.rows import SCREEN_ROWS
+from statehouse.models import Grant
 
 from statehouse import conversations
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -51,6 +53,7 @@ from tests.frameworks.model_requests_support import (
     steps_of,
 )
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shifted_cluster import ShiftedCluster
 from tests.helpers.waiting import eventually
 
@@ -760,6 +763,26 @@ def test_a_deleted_memory_is_found_until_it_is_erased(statehouse, saver, capsys)
     assert "earlier versions of diet/ada that were erased" in shown
 
 
+@pytest.mark.slow
+def test_earlier_versions_show_only_what_the_user_may_read(tmp_path):
+    with SecureCluster(tmp_path) as cluster, cluster.client() as admin:
+        saver, store = StatehouseSaver(admin), StatehouseStore(admin)
+        store.put(("diet",), "ada", {"text": ALLERGY})
+
+        def rewrite(state):
+            store.put(("diet",), "ada", {"text": "Is vegan."})
+
+        say(chain(MessagesState, rewrite).compile(saver, store=store), "Go", thread="job")
+        say(recalling_bot(saver, store), "Which dessert?")
+        thread = Grant.on("default/t", "read")
+        cluster.create_user("clerk", thread)
+        cluster.create_user("nurse", thread, Grant.on("default/store/*", "read"))
+        with cluster.client("clerk") as clerk, cluster.client("nurse") as nurse:
+            assert changes(follow_words(clerk, "t", "peanuts").to_dict()) == []
+            loss = follow_words(nurse, "t", "peanuts").findings[0]
+    assert (loss.dropped_by.version, loss.dropped_by.agent_id) == (2, "")
+
+
 def test_the_search_of_earlier_versions_says_where_it_stopped(statehouse, saver, follow):
     store = StatehouseStore(statehouse)
 
@@ -824,9 +847,9 @@ def test_a_deleted_thread_is_explained_as_it_was(statehouse, saver, capsys, brow
         assert f"in commit {deletion.commit_ts}" in page
         assert f"not sent user: {ALLERGY}" in page
     assert "not given node" in text_of(find_ignored(browser, statehouse, "peanuts"))
-    with pytest.raises(NotFoundError):
-        conversations.read(statehouse, "t")
-    assert not conversations.chat_history(statehouse, "t").messages
+    for read in (conversations.read, conversations.chat_history):
+        with pytest.raises(NotFoundError):
+            read(statehouse, "t")
     assert not list(conversations.find_threads(statehouse))
 
     say(bot(saver), "Hello again")
@@ -847,6 +870,18 @@ def test_an_erased_thread_says_so(statehouse, capsys, browser, has_own_key):
     ):
         assert "Its history was erased." in shown
         assert "peanuts" not in shown
+
+
+def test_a_forgotten_or_erased_thread_says_so(statehouse, saver, capsys):
+    for thread in ("t", "deleted", "erased"):
+        say(bot(saver), ALLERGY, thread=thread)
+    statehouse.put("t", "rating", 1)
+    saver.delete_thread("deleted")
+    statehouse.erase("erased", everything=True)
+    for thread in ("t", "deleted"):
+        assert main.run(["forget", f"user_id={thread}", "--reason", "asked", "--yes"]) == 0
+    for thread in ("t", "deleted", "erased"):
+        assert "history was erased" in explain(capsys, thread, code=1)
 
 
 # -- What cannot be read

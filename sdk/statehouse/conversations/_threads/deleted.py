@@ -112,10 +112,11 @@ async def _history_before(source: Source, deleted_at: int) -> History | None:
         return "erased" if await _was_erased_since(source, deleted_at) else "trimmed"
     if page is None:
         return "erased" if await _was_erased_since(source, deleted_at) else None
-    return "erased" if _shows_only_erased(page) else "kept"
+    return "erased" if is_wholly_erased(page) else "kept"
 
 
-def _shows_only_erased(page: Conversation) -> bool:
+def is_wholly_erased(page: Conversation) -> bool:
+    """Return whether an erasure has left nothing of a page's messages."""
     texts = [message.text for message in page.messages]
     is_erased = [isinstance(text, Placeholder) and text.reason == "erased" for text in texts]
     return bool(texts) and all(is_erased)

@@ -16,7 +16,6 @@ from statehouse.conversations._files import FILES
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
-    THREAD_DELETED,
     AbandonedBranch,
     Conversation,
     Interrupt,
@@ -190,7 +189,7 @@ class LangGraphDecoder(Decoder):
             source.agent_id, NEWEST, end_ts=source.commit_ts, reverse=True, limit=1
         )
         for last in [version async for version in versions]:
-            if not last.exists and last.metadata.reason == THREAD_DELETED:
+            if not (last.exists or last.erased or last.trimmed):
                 return last.commit_ts
         return 0
 
