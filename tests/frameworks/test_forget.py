@@ -479,7 +479,10 @@ def test_generations_before_a_fork_with_the_same_id_are_followed(client):
             step.put("notes", f"{number}", "text")
         client.remove_agent("chat/t")
         client.fork("origin", "chat/t")
-    plan = plan_of(client, "user_id=u1")
+    # The agent is a LangGraph thread by now, to which the keys of the earlier chats are foreign.
+    assert names(plan_of(client, "user_id=u1"), "proposed") == ["chat/t/*", "origin"]
+    request = Request(ThreadFilter(where=("user_id=u1",)), erase=frozenset(["own-keys"]))
+    plan = preview(client, request, NOW, ignore)
     assert names(plan, "proposed") == ["notes/0", "notes/1", "notes/2", "origin"]
 
 

@@ -234,7 +234,7 @@ def test_an_exact_call_for_a_tenants_user_succeeds(client):
 def test_a_proposed_thread_of_another_tenant_says_so(client, clue):
     for tenant, text in TENANTS.items():
         write_in_run(client, tenant, ("cases",), text, tenant=tenant, user_id="1")
-    client.put("globex", "draft", "marker-2")
+    client.put("globex", "langgraph/draft", "marker-2")
     report = forget(client, **USER_1 | ACME_1 | clue, dry_run=True)
     (why,) = [item.why for item in report.proposed if item.name == "globex"]
     assert why.endswith("has user_id=1 with tenant=globex")
