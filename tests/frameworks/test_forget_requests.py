@@ -660,3 +660,15 @@ def test_requests_are_not_in_what_customers_and_searches_see(client, bot, ctl):
     assert "bob" in ctl("threads", "--search", "More")
     for hidden in ("walrus", "recorded"):
         assert "bob" not in ctl("threads", "--search", hidden)
+
+
+@pytest.mark.extended
+def test_a_detached_copy_of_a_reader_loses_its_requests(client, bot):
+    bot.saver.copy_thread("bob", "copy")
+    bot.retrieved, bot.reads_cases = f"Also write to {EMAIL}", False
+    bot.say("bob", thread="copy")
+    StatehouseSaver(client, erase_on_delete=True).delete_thread("bob")
+    assert holders(client) == {"ada", "copy", "store/cases"}
+    forgetting.forget(client, **ADA, erase=[CASE])
+    assert not holders(client)
+    assert bot.texts("copy") == ["Hello", "Noted."] * 2
