@@ -10,7 +10,9 @@ import pytest
 from statehouse.errors import TrimmedError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Submission
+from statehouse_server.node import clock_jumps
 from statehouse_server.node.erasure import ErasureWorker
+from statehouse_server.node.retention import RetentionWorker
 from statehouse_server.node.text_extractor import TextExtractor
 from statehouse_server.storage.state_store import StateStore
 
@@ -36,6 +38,9 @@ class Node:
             patch.object(ErasureWorker, "clear_disk", _stay_idle),
             patch.object(StateStore, "erased_through", purged_at_once),
             patch.object(TextExtractor, "run", _stay_idle),
+            # Only `trim` starts a pass, and it must not wait for the new date to be trusted.
+            patch.object(RetentionWorker, "run", _stay_idle),
+            patch.object(clock_jumps, "_DISTRUST_US", 0),
         ):
             async with (
                 serving(self.directory, now_us=self._now_us) as self._served,
@@ -63,10 +68,7 @@ class Node:
         return found
 
     async def trim(self, clients):
-        """Let two days pass, and trim these clients' namespaces with the strictest rule.
-
-        The node's own worker does not interfere, because it pauses when the clock jumps.
-        """
+        """Let two days pass, and trim these clients' namespaces with the strictest rule."""
         canary = self.client.with_options(namespace="canary")
         replaced_at = await canary.put("canary", "key", 1)
         await canary.put("canary", "key", 2)
