@@ -173,6 +173,34 @@ def test_a_load_never_takes_a_deleted_checkpoint_for_an_empty_conversation(
         saver.get_delta_channel_history(config=loaded.config, channels=["log"])
 
 
+def test_a_rollback_in_several_commits_leaves_a_readable_thread_after_each(client, monkeypatch):
+    monkeypatch.setattr(deletion, "OPERATIONS_MAX", 1)
+    saver, reader, logs = HookedSaver(client), two_deltas(StatehouseSaver(client)), []
+    for text in ("one", "two"):
+        reader.invoke({"log": [text], "files": []}, config_of("t", text))
+    saver.hooks.append(lambda: logs.append(reader.get_state(THREAD).values["log"]))
+    saver.delete_for_runs(["two"])
+    whole = ["one", "answer", "two", "answer"]
+    assert {tuple(log) for log in logs} == {tuple(whole[:length]) for length in (2, 3, 4)}
+
+
+def test_deleting_a_thread_with_other_keys_spares_the_next_conversation(client, monkeypatch):
+    say(client, "t", "old")
+    client.put("t", "invoice", 7)
+    unary = Session.unary
+
+    async def begin_again_after_a_commit(session, name, *arguments, **options):
+        response = await unary(session, name, *arguments, **options)
+        if name == "Commit":
+            monkeypatch.setattr(Session, "unary", unary)
+            say(client, "t", "new")
+        return response
+
+    monkeypatch.setattr(Session, "unary", begin_again_after_a_commit)
+    StatehouseSaver(client).delete_thread("t")
+    assert texts(client, "t") == ["new"]
+
+
 @pytest.mark.parametrize("run_ids", [["two", "three"], ["three", "two"]])
 def test_runs_that_depend_on_each_other_are_deleted_in_either_order(client, run_ids):
     saver = StatehouseSaver(client)

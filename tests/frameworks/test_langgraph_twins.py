@@ -1,6 +1,6 @@
 """`delete_for_runs` in random histories, compared with a twin thread in LangGraph's own saver.
 
-`TEST_SEED=N scripts/conformance langgraph_twins` runs 25 histories from that seed on.
+`TEST_SEED=N scripts/test tests/frameworks/test_langgraph_twins.py` runs 25 from that seed on.
 """
 
 import pytest

@@ -35,7 +35,8 @@ def test_every_public_method_of_the_saver_is_listed_or_exempt():
     public = {name for name in public if not name.startswith("_")}
     asyncio_versions = {f"a{name}" for name in public}
     assert sorted(public - asyncio_versions) == sorted([*SAVER_METHODS, *EXEMPT_SAVER_METHODS])
-    assert set(SAVER_METHODS.values()) <= {procedure.call for procedure in PROCEDURES}
+    calls = {call for procedure in PROCEDURES for call in (procedure.call, *procedure.meets)}
+    assert set(SAVER_METHODS.values()) <= calls
 
 
 @pytest.mark.slow

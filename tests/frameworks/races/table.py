@@ -37,6 +37,11 @@ PROCEDURES = [
     row(Thread, "rollback", "turn", graph="subgraph"),
     row(Thread, "rollback", "turn", graph="no_snapshot", small_batches=True),
     row(Thread, "rollback", "turn copy", graph="delta", erase=True),
+    row(Thread, "rollback", "turn get_state update_state", graph="stopped"),
+    row(Thread, "rollback", "turn rollback", graph="stopped", durability="async"),
+    row(Thread, "rollback", "turn get_state", graph="stopped", durability="exit"),
+    row(Thread, "rollback", "turn", graph="list", durability="async"),
+    row(Thread, "rollback", "turn get_state", graph="no_snapshot", durability="exit", erase=True),
     row(Thread, "prune", "turn copy delete retention", graph="list"),
     row(Thread, "prune", "turn", graph="subgraph"),
     row(Thread, "prune", "edit", graph="delta"),
@@ -93,6 +98,8 @@ PROCEDURES = [
 ]
 
 SAVER_METHODS = {
+    "get_tuple": Thread.get_state,
+    "get_delta_channel_history": Thread.get_state,
     "put": Thread.turn,
     "put_writes": Thread.turn,
     "copy_thread": Thread.copy,
@@ -101,14 +108,12 @@ SAVER_METHODS = {
     "delete_thread": Thread.delete,
     "claim": Thread.delete_with_claim,
 }
-"""The procedure that covers each method. It calls the asyncio version, which shares its code."""
+"""The call that covers each method. It calls the asyncio version, which shares its code."""
 
 EXEMPT_SAVER_METHODS = {
     "get": "only reads",
-    "get_tuple": "only reads",
     "list": "only reads",
     "get_transcript": "only reads",
-    "get_delta_channel_history": "only reads",
     "get_next_version": "makes no request",
     "with_allowlist": "makes no request",
     "from_conn_string": "only creates a saver",

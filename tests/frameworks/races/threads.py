@@ -1,5 +1,7 @@
 """The scene of LangGraph's saver: a thread of three turns, and a copy of it."""
 
+import asyncio
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, NamedTuple, TypedDict
 from unittest.mock import patch
@@ -32,8 +34,15 @@ CHANNELS = {
     "delta": DeltaChannel(_add_all, snapshot_frequency=5),
     "snapshots": DeltaChannel(_add_all, snapshot_frequency=2),
     "no_snapshot": DeltaChannel(_add_all, snapshot_frequency=50),
+    # The third run stops with one of two tasks finished. The next turn then begins with a snapshot,
+    # which needs no parent, so that nothing stops it from storing whatever it has loaded.
+    "stopped": DeltaChannel(_add_all, snapshot_frequency=50),
 }
 """The kinds of graph, and how each stores its messages."""
+
+
+class StoppedError(Exception):
+    """Ends the third run of the graph "stopped"."""
 
 
 @cache
@@ -54,8 +63,17 @@ def graph_of(kind):
         result = await subgraph.ainvoke({"messages": values["messages"][-1:]})
         return {"messages": result["messages"][-1:]}
 
+    async def slow_tool(values):
+        if values["messages"][-1].id == "question 3":
+            for _ in range(100):  # Lets the other task finish, which waits for nothing.
+                await asyncio.sleep(0)
+            raise StoppedError
+
     subgraph = one_node(answer).compile(checkpointer=True)
-    return one_node(delegate if kind == "subgraph" else answer).compile()
+    graph = one_node(delegate if kind == "subgraph" else answer)
+    if kind == "stopped":
+        graph.add_node(slow_tool, input_schema=Values).add_edge(START, "slow_tool")
+    return graph.compile()
 
 
 class State(NamedTuple):
@@ -67,8 +85,11 @@ class State(NamedTuple):
 class Thread(Scene):
     """Each call has a saver of its own, as if it ran in another process."""
 
-    def __init__(self, node, namespace, *, graph, erase=False, small_batches=False):
+    def __init__(
+        self, node, namespace, *, graph, durability="sync", erase=False, small_batches=False
+    ):
         super().__init__(node, namespace, erase=erase)
+        self._durability, self._is_stopped = durability, graph == "stopped"
         self._graph = graph_of(graph)
         self._names = ["thread"]
         """The threads that may exist, named like the fields of `State`."""
@@ -84,7 +105,8 @@ class Thread(Scene):
         await self._ask(self._writer, "1", note=self.text("note"))
         self._after_first_turn = (await self._saver().aget_tuple(_config("thread"))).config
         await self._ask(self._writer, "2", note="replaced")
-        await self._ask(self._writer, "3")
+        with suppress(StoppedError):
+            await self._ask(self._writer, "3")
         return State()
 
     async def read(self):
@@ -100,7 +122,8 @@ class Thread(Scene):
         self._names.append("later_copy")
         messages = await self._ask(self._writer, "9")
         # LangGraph may drop or apply the pending writes of a turn that was cut short.
-        is_continued = any(messages == (*each.thread, "q9", "a9") for each in possible_states)
+        starts = [start for each in possible_states for start in self._starts_of(each)]
+        is_continued = any(messages == (*start, "q9", "a9") for start in starts)
         assert is_continued, f"the next turn has returned {messages}"
         return State(messages, state.copy, later_copy=state.thread)
 
@@ -108,9 +131,28 @@ class Thread(Scene):
 
     def turn(self):
         def load(state, _result):
-            return [Then(state, _answering(state.thread, "4"))]
+            return [Then(state, _answering(start, "4")) for start in self._starts_of(state)]
 
         return Call(lambda: self._ask(self._writer, "4"), load, is_repeatable=False)
+
+    def get_state(self):
+        async def run():
+            return _messages((await self._app().aget_state(_config("thread"))).values)
+
+        return Call(run, lambda state, result: [state] if result == state.thread else [])
+
+    def update_state(self):
+        def load(state, _result):
+            for start in self._starts_of(state):
+                yield Then(
+                    state, lambda later, _, start=start: [later._replace(thread=(*start, "a6"))]
+                )
+
+        async def run():
+            update = {"messages": [AIMessage(self.text("a6"), id="update")]}
+            await self._app().aupdate_state(_config("thread"), update, as_node="bot")
+
+        return Call(run, load, is_repeatable=False)
 
     def edit(self):
         """Replace the second question, which makes a branch from an earlier checkpoint."""
@@ -147,9 +189,6 @@ class Thread(Scene):
             if state.thread in (HISTORY, HISTORY[:-1]):
                 # The answer may go before the question.
                 yield Then(state._replace(thread=state.thread[:-1]), step)
-                if self._may_be_pruned:
-                    # Then no earlier checkpoint is left to go back to.
-                    yield Then(state._replace(thread=()), step)
             else:
                 # A turn that has continued from the run keeps its messages.
                 yield state
@@ -202,6 +241,11 @@ class Thread(Scene):
 
         return Call(run, step, erases)
 
+    def _starts_of(self, state):
+        """Return the messages that a call may continue: it may drop a stopped run's last answer."""
+        is_unfinished = self._is_stopped and state.thread == HISTORY
+        return [HISTORY, HISTORY[:-1]] if is_unfinished else [state.thread]
+
     def _saver(self, **options):
         return StatehouseSaver(self.client, erase_on_delete=self.erase, **options)
 
@@ -213,7 +257,7 @@ class Thread(Scene):
         values["messages"] = [HumanMessage(text, id=f"question {number}")]
         metadata = {"user_id": "ada", "run_id": f"run {number}"}
         config = (config or _config("thread")) | {"metadata": metadata}
-        return _messages(await app.ainvoke(values, config, durability="sync"))
+        return _messages(await app.ainvoke(values, config, durability=self._durability))
 
 
 def _answering(loaded, number):

@@ -134,14 +134,14 @@ class Source:
         first_half = await self._read_each(queries[:middle], **options)
         return first_half + await self._read_each(queries[middle:], **options)
 
-    async def earlier_versions(self, row: StateResult) -> list[KeyVersion]:
-        """Read the latest versions of a key before this one, oldest first."""
+    async def versions_up_to(self, row: StateResult) -> list[KeyVersion]:
+        """Read the latest versions of a key up to this one, oldest first."""
         versions = self.client.history(
             self.agent_id,
             row.key,
-            end_ts=row.commit_ts - 1,
+            end_ts=row.commit_ts,
             reverse=True,
-            limit=_VERSIONS_MAX,
+            limit=_VERSIONS_MAX + 1,
         )
         newest_first = [version async for version in versions]
         return list(reversed(newest_first))

@@ -32,6 +32,7 @@ from statehouse.integrations.langgraph._format.layout import (
     SENDS,
     START,
     TYPESCRIPT,
+    UNDONE_FROM,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -43,6 +44,7 @@ from statehouse.integrations.langgraph._format.layout import (
     unpack_records,
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
+from statehouse.models.history import KeyVersion
 from statehouse.models.state import Preview, StateResult
 
 _CHUNKS_MAX: Final = 50_000
@@ -477,10 +479,12 @@ class GraphReader:
 
     async def _attempts(self, task_id: str, rows: list[Any]) -> list[Task]:
         """Split a task's records by commit. Each attempt overwrites the control writes."""
-        records = list(rows)
+        records = []
         for row in rows:
+            versions: list[Any] = []
             if row.version > 1 and (is_stop_key(row.key) or row.key.endswith(_RESUME_KEY_SUFFIX)):
-                records += [old for old in await self.source.earlier_versions(row) if old.exists]
+                versions = _without_rolled_back(await self.source.versions_up_to(row))
+            records += versions or [row]
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
         return _with_answers([_task_of(task_id, list(group)) for _, group in by_commit])
@@ -489,6 +493,20 @@ class GraphReader:
 def _checked_chunk(row: StateResult | Placeholder) -> StateResult | Placeholder:
     is_valid = isinstance(row, Placeholder) or isinstance(row.value, bytes)
     return row if is_valid else Placeholder.of("malformed")
+
+
+def _without_rolled_back(versions: list[KeyVersion]) -> list[KeyVersion]:
+    """Return the versions of a control write that have a value, and that no rollback has undone."""
+    kept: list[KeyVersion] = []
+    for version in versions:
+        undone_from = version.metadata.extra.get(UNDONE_FROM, "")
+        if undone_from.isdecimal():
+            kept = [earlier for earlier in kept if earlier.commit_ts < int(undone_from)]
+        # A rollback writes the earlier version again, which is not another attempt.
+        is_repetition = bool(undone_from and kept)
+        if version.exists and not is_repetition:
+            kept.append(version)
+    return kept
 
 
 def _with_answers(attempts: list[Task]) -> list[Task]:

@@ -34,6 +34,8 @@ if TYPE_CHECKING:  # The decoder uses this module without LangGraph.
 BACKGROUND_TASKS: Final = "after_tasks"
 """In the `extra` metadata of a store write that outlived its task: the ids of that task and of
 those that ran its subgraph, separated by spaces."""
+UNDONE_FROM: Final = "undone_from"
+"""In the `extra` metadata of a rollback's last commit: the first commit that it has undone."""
 THREAD_CORRECTED: Final = "thread corrected"
 """The reason of the checkpoints that `correct_threads` writes."""
 

@@ -39,6 +39,7 @@ from statehouse.integrations.langgraph._format.layout import (
     NEWEST,
     REQUESTS,
     THREAD_KEYS,
+    UNDONE_FROM,
     WRITES,
     GraphKeys,
 )
@@ -52,7 +53,7 @@ from statehouse.integrations.langgraph._saver.reader import (
 )
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.retagging import retag
-from statehouse.integrations.langgraph._saver.rewind import DELETED_BY, UNDONE_FROM, Change
+from statehouse.integrations.langgraph._saver.rewind import DELETED_BY, Change
 from statehouse.integrations.langgraph._saver.tagging import NAME
 
 Begin = Callable[..., AsyncTransaction]

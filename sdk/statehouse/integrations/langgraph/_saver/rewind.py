@@ -10,7 +10,7 @@ its own commit. See docs/design/integrations.md#rolling-back-a-run.
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from statehouse import AsyncStatehouse, ReplayEvent
 from statehouse._shared.erasure_export import AFTER_REWRITE
@@ -21,6 +21,7 @@ from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
+    UNDONE_FROM,
     WRITES,
     GraphKeys,
     checkpoint_key_of,
@@ -29,9 +30,6 @@ from statehouse.models.events import Operation
 
 DELETED_BY: Final = "deleted by "
 """Begins the reason of each commit of a prune or a rollback."""
-
-UNDONE_FROM: Final = "undone_from"
-"""In the `extra` metadata of a rewind's last commit: the first commit that it has undone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +71,7 @@ async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int)
     await _check_not_pruned(client, graphs, events[events.index(first) :], created)
 
     checkpoints = {key for key in created & live if key.startswith(CHECKPOINTS)}
+    await _check_not_erased(client, thread, checkpoints, first.commit_ts)
     writes: dict[str, bytes | None] = {}
     for key, (commit_ts, _) in first_writes.items():
         if key.startswith(WRITES) and key in live and checkpoint_key_of(key) not in checkpoints:
@@ -200,6 +199,27 @@ async def _check_not_pruned(
         later = await client.list_keys(graph.thread, prefix=graph.checkpoints, after=max(pruned))
         if created.issuperset(later):
             raise LostValueError(f"thread {graph.thread}: {max(pruned)} was pruned")
+
+
+async def _check_not_erased(
+    client: AsyncStatehouse, thread: str, checkpoints: set[str], start: int
+) -> None:
+    """Raise LostValueError if these follow a checkpoint that was erased after commit `start`.
+
+    An erasure's event does not list the keys that it deletes.
+    """
+    oldest: dict[GraphKeys, str] = {}
+    for key in sorted(checkpoints):
+        oldest.setdefault(GraphKeys.of_checkpoint(thread, key)[0], key)
+    for graph, key in oldest.items():
+        record: Any = await client.get_state(thread, key)
+        if not record.exists or not record.value["parent"]:
+            continue
+        parent = graph.checkpoint(record.value["parent"])
+        if await existing(client, thread, [parent]):
+            continue
+        if (await client.get_state(thread, parent, at=start, preview_bytes=0)).erased:
+            raise LostValueError(f"thread {thread}: {parent} was erased")
 
 
 async def _value_before(client: AsyncStatehouse, thread: str, key: str, commit_ts: int) -> bytes:

@@ -895,7 +895,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             For each channel, its last stored value ("seed") and the "writes" since.
 
         Raises:
-            LostValueError: A value was erased or trimmed.
+            LostValueError: The checkpoint was deleted, or a value was erased or trimmed.
         """
         return self._clients.run(delta_history, self._codec, self._cache, config, channels)
 
