@@ -54,6 +54,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_credentials",
     "frameworks.test_edited_memories",
     "frameworks.test_expiry_session",
+    "frameworks.test_forget_lookups",
     "frameworks.test_forget_session",
     "frameworks.test_forget_session_fence",
     "frameworks.test_frozen",
