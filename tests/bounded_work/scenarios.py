@@ -283,7 +283,8 @@ class Scenarios:
     async def _trim(self, name):
         async def sweep():
             while True:
-                await self._served.node._retention._step()
+                with self._served.trusting_the_date():
+                    await self._served.node._retention._step()
                 with self._store.view() as view:
                     if view.sweep.ended_at_us:
                         return

@@ -5,8 +5,10 @@ and its consensus. Everything runs on one event loop, which `run` starts with a 
 """
 
 import asyncio
+import sys
 import time
 from contextlib import asynccontextmanager
+from unittest.mock import patch
 
 import grpc
 from statehouse_cluster.settings import ClusterSettings
@@ -21,6 +23,7 @@ from statehouse_proto.services import (
 )
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.model import Submission
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.node import Node
 from statehouse_server.rpc.server import RpcServer
@@ -104,6 +107,17 @@ class ServedNode:
             response_deserializer=method.response.FromString,
         )
         return start(method.request(**fields), metadata=self.metadata)
+
+    def trusting_the_date(self):
+        """Within this block, a trimming step counts ages up to now, even if the clock has jumped.
+
+        The node's own worker still waits after a jump, so the test alone decides when to trim.
+        """
+        return patch.object(self.node.clock, "trusted_us", lambda: sys.maxsize)
+
+    async def trim_step(self):
+        with self.trusting_the_date():
+            await self.node.commit(Submission(0, 0, b"", trims=True))
 
     async def expect_error(self, service, name, /, **fields):
         """Return the error of a call that must fail."""

@@ -185,8 +185,10 @@ def test_what_an_accident_deletes(on_site, name):
             await take_step(site)
             await site.delete_by_age()
         assert await site.survivors() == expected
-        reported = (await site.client.cluster.status()).expiry_fault
-        assert fault in reported if fault else not reported
+        status = await site.client.cluster.status()
+        assert fault in status.expiry_fault if fault else not status.expiry_fault
+        if name == "all start ahead":
+            assert status.retention_pass_age_s < DAY
 
     on_site(scenario)
 

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 from statehouse._merge import steps as merge_steps
 from statehouse.errors import TrimmedError, UnrelatedAgentsError
-from statehouse_server.core.model import Submission
 
 from statehouse import AsyncStatehouse
 from tests.helpers.failure_context import failure_context
@@ -18,7 +17,6 @@ from tests.helpers.served_node import run, serving
 KEYS = ("a1", "a2", "b1", "b2")
 NAMES = ("0", "1", "2", "3")
 HISTORIES, STEPS = 12, 30
-TRIM = Submission(0, 0, b"", trims=True)
 
 
 @dataclass(eq=False)
@@ -143,9 +141,9 @@ class Clock:
         self.ahead_us += hours * 3_600_000_000
         await client.put("clock", "now", 1)
         for _ in range(2):
-            await served_node.node.commit(TRIM)
+            await served_node.trim_step()
             while self._is_sweeping(served_node):
-                await served_node.node.commit(TRIM)
+                await served_node.trim_step()
 
     def _is_sweeping(self, served_node):
         with served_node.files.store.view() as view:

@@ -110,7 +110,8 @@ class RetentionWorker:
         """Return the time since a pass last finished. None without rules, and on a follower."""
         if self._last_pass_us is None or not self._store.head.rules or not self._node.is_leader():
             return None
-        return max(0, self._clock.now_us() - self._last_pass_us) / 1e6
+        # Retention is not behind because of a jump for which it deliberately waits.
+        return max(0, self._clock.trusted_us() - self._last_pass_us) / 1e6
 
     def _note_last_pass(self) -> None:
         """Remember when the last pass ended, also on a follower, which may become the leader.

@@ -78,7 +78,7 @@ class Node:
         await canary.put("canary", "later", 1)
         is_sweeping = True
         while is_sweeping:
-            await self._served.node.commit(Submission(0, 0, b"", trims=True))
+            await self._served.trim_step()
             with self._store.view() as view:
                 is_sweeping = bool(view.sweep.through)
         with pytest.raises(TrimmedError):

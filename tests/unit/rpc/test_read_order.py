@@ -131,7 +131,7 @@ class Scenario:
         await self.server.commit(system_change(erasure={"key": "k"}))
 
     async def trim(self):
-        await self.server.node.commit(Submission(0, 0, b"", trims=True))
+        await self.server.trim_step()
 
     async def read_all(self):
         """Return the response of each read method, in the order of the calls."""

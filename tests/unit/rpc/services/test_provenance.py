@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 from statehouse.errors import TrimmedError
 from statehouse_server.core import limits
-from statehouse_server.core.model import Submission
 
 from statehouse import AsyncStatehouse, conversations
 from tests.helpers.served_node import CallError, run, serving
@@ -80,7 +79,7 @@ def test_an_attach_is_not_mistaken_for_a_trimmed_write(tmp_path):
             clock.now_us += 2 * 3600 * 10**6
             await client.put("other", "k", 1)
             for _ in range(3):
-                await node.node.commit(Submission(0, 0, b"", trims=True))
+                await node.trim_step()
             for version in (1, 3):
                 impact = await conversations.impact(client, "a", "k", version)
                 assert [reader.agent_id for reader in impact.readers] == [f"reader-{version}"]
