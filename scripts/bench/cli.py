@@ -48,6 +48,7 @@ SECTIONS: Final = {
     "real_model": "the same on a small corpus that a real model wrote; needs no model",
     "trace": "the time of tracing a wrong answer among 10,000 threads of one turn",
     "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
+    "age": "what grows with a deployment's age and size, beside PostgreSQL with pgvector",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
@@ -68,6 +69,7 @@ OPTIONAL: Final = (
     "real_model",
     "chat_history",
     "importing",
+    "age",
 )
 
 

@@ -16,6 +16,7 @@ FIGURES: Final = {
     "memories": ".*",
     "chat_history": ".*",
     "importing": ".*",
+    "age": ".*",
     "forget": ".*, (node CPU|bytes written): .*",
     "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",

@@ -14,13 +14,14 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import chain, count
+from pathlib import Path
 from typing import Any, Final, Self
 
 from scripts.bench import checkout
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.generators import Window, latency_metrics
 from scripts.bench.machine import cpu_clock
-from scripts.bench.run import Run
+from scripts.bench.run import ROOT, Run
 
 PROCESSES: Final = 4
 """The number of processes over which a fleet of clients is spread."""
@@ -32,12 +33,12 @@ _load_ids = count()
 
 
 class Worker:
-    """A client process."""
+    """A client process, which imports the Statehouse of the checkout `release`."""
 
-    def __init__(self) -> None:
+    def __init__(self, release: Path = ROOT) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__],
-            env=checkout.environment(),
+            env=checkout.environment(release),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

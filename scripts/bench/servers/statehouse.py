@@ -16,6 +16,12 @@ from statehouse import Statehouse, StatehouseError
 
 STATUS_TIMEOUT_S: Final = 2.0
 _CALLS: Final = re.compile(r"^statehouse_requests_total\{(.*)\} (\S+)", re.MULTILINE)
+_DAEMON_WITH_OFFSET: Final = """
+import runpy, time
+time_ns = time.time_ns
+time.time_ns = lambda: time_ns() + {} * 10**9
+runpy.run_module("statehouse_server.daemon", run_name="__main__")
+"""
 
 
 class StatehouseCluster(RaftCluster):
@@ -73,11 +79,18 @@ class SingleNode(Server):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, None)
+        self.url = self._metrics = ""
+        self.clock_offset_s = 0
+        """What is added to the node's wall clock. Set it before a start."""
 
     def start(self) -> None:
-        self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
+        if not self.url:
+            self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
+        program = ["-m", "statehouse_server.daemon"]
+        if self.clock_offset_s:
+            program = ["-c", _DAEMON_WITH_OFFSET.format(self.clock_offset_s)]
         command = [
-            *(sys.executable, "-P", "-m", "statehouse_server.daemon", "--data", "data"),
+            *(sys.executable, "-P", *program, "--data", "data"),
             *("--listen", self.url, "--http-listen", self._metrics),
             *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
         ]

@@ -1,0 +1,274 @@
+"""The applications of the section `age`.
+
+They use only the public API, so that they also run on an earlier release.
+"""
+
+import asyncio
+import logging
+import os
+import random
+import socket
+import struct
+import uuid
+import zlib
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from datetime import timedelta
+from typing import Any, Final
+
+import numpy as np
+import psutil
+import psycopg
+from deepagents import create_deep_agent
+from deepagents.backends import StoreBackend
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langgraph.checkpoint.postgres import PostgresSaver
+from langgraph.config import get_config, get_store
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.base import PutOp
+from langgraph.store.postgres import PostgresStore
+from psycopg.rows import dict_row
+from statehouse.errors import TrimmedError
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.loads.conversations import ENGLISH
+from statehouse import AsyncStatehouse, Statehouse, provenance
+
+DIMS: Final = 1536
+FILE_BYTES: Final = 3000
+MEMORIES_PER_CUSTOMER: Final = 20
+MESSAGES_PER_CUSTOMER: Final = 20
+LIVE_THREADS: Final = 20
+KEPT_HISTORY: Final = timedelta(hours=1)
+_TIMEOUT_S: Final = 300
+_WRITES_PER_BATCH: Final = 50
+_REMOVALS_AT_ONCE: Final = 500
+_ADA: Final = ("memories", "ada")
+_FILES: Final = ("files", "ada")
+_THREAD: Final = {"configurable": {"thread_id": "deep"}}
+_WRONG_TEXT: Final = "without a receipt"
+_BYTES_RECEIVED: Final = struct.Struct("128xQ")
+"""The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
+
+
+def _text(chars: int) -> str:
+    start = random.randrange(len(ENGLISH) - chars)
+    return ENGLISH[start : start + chars]
+
+
+def _embed(texts: list[str]) -> list[list[float]]:
+    generators = (np.random.default_rng(zlib.crc32(text.encode())) for text in texts)
+    return [generator.standard_normal(DIMS).round(4).tolist() for generator in generators]
+
+
+def lookup(order: str) -> str:
+    """Look an order up."""
+    return _text(500)
+
+
+class _Model(BaseChatModel):
+    """Answers each question after one tool call, if it has tools. "Plan" makes it write a file."""
+
+    has_tools: bool = False
+
+    @property
+    def _llm_type(self) -> str:
+        return "scripted"
+
+    def bind_tools(self, *_: Any, **_options: Any) -> "_Model":
+        return _Model(has_tools=True)
+
+    def _generate(self, messages: list[Any], *_: Any, **_options: Any) -> ChatResult:
+        reply = AIMessage(_text(500))
+        if self.has_tools and messages[-1].type == "human":
+            call = {"name": "lookup", "args": {"order": "17"}}
+            if messages[-1].text == "Plan":
+                call = {"name": "write_file", "args": {"file_path": "/plan.md", "content": "plan"}}
+            reply = AIMessage("", tool_calls=[call | {"id": uuid.uuid4().hex}])
+        return ChatResult(generations=[ChatGeneration(message=reply)])
+
+
+def _graph(node: Callable[[MessagesState], Any], **persistence: Any) -> Any:
+    builder = StateGraph(MessagesState).add_node("bot", node).add_edge(START, "bot")
+    return builder.compile(**persistence)
+
+
+def _expect(actual: object, expected: object) -> None:
+    if actual != expected:
+        raise BenchmarkError(f"a measured call returned {actual!r} instead of {expected!r}")
+
+
+def _received_bytes() -> int:
+    """Return what the open TCP connections of this process have received."""
+    total = 0
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):
+            connection = socket.socket(fileno=descriptor)
+            try:
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+            finally:
+                connection.detach()
+            total += _BYTES_RECEIVED.unpack_from(info)[0]
+    return total
+
+
+class Application:
+    """One worker's saver and store. Methods `add_...` grow the data, and the others use it."""
+
+    def __init__(self, endpoint: dict[str, Any]) -> None:
+        self._address = endpoint["address"]
+        self._is_ours = endpoint["system"] == "statehouse"
+        self._connection = ExitStack()
+        self._agent = create_deep_agent(_Model(), [lookup])
+        self._turns = self._files = 0
+
+    async def connect(self, namespace: str = "default", is_recording: bool = False) -> None:
+        """Become a worker that has seen no data. One of PostgreSQL keeps nothing anyway."""
+        index = {"embed": _embed, "dims": DIMS, "fields": ["text"]}
+        if self._is_ours:
+            self.close()
+            client = Statehouse(self._address, namespace=namespace, timeout=_TIMEOUT_S)
+            self._client = self._connection.enter_context(client)
+            self._saver = StatehouseSaver(client, record_requests=is_recording)
+            self._store = StatehouseStore(client, index=index)
+        elif not hasattr(self, "_store"):
+            options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
+            connection = self._connection.enter_context(psycopg.connect(self._address, **options))
+            self._saver = PostgresSaver(connection)
+            self._store = PostgresStore(connection, index=index)
+            self._store.setup()
+        self._agent = self._agent.copy({"checkpointer": self._saver})
+        # A client opens its connections during its first calls.
+        for _ in range(3):
+            self._store.get(("none",), "none")
+            await asyncio.sleep(0.02)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    async def received_bytes(self) -> int:
+        return _received_bytes()
+
+    async def memory_mib(self) -> float:
+        return psutil.Process().memory_info().rss / 2**20
+
+    def _put(self, operations: list[PutOp]) -> None:
+        for start in range(0, len(operations), _WRITES_PER_BATCH):
+            self._store.batch(operations[start : start + _WRITES_PER_BATCH])
+
+    # -- A deep agent that wrote a file in its first turn
+
+    async def add_turns(self, _start: int, end: int) -> None:
+        while self._turns < end:
+            await self.turn()
+
+    async def turn(self) -> None:
+        self._agent.invoke({"messages": [_text(100) if self._turns else "Plan"]}, _THREAD)
+        self._turns += 1
+
+    async def get_state(self) -> None:
+        values = self._agent.get_state(_THREAD).values
+        _expect((len(values["messages"]), list(values["files"])), (4 * self._turns, ["/plan.md"]))
+
+    async def history(self) -> None:
+        _expect(len(list(self._agent.get_state_history(_THREAD, limit=10))), 10)
+
+    async def filtered_history(self) -> None:
+        states = self._agent.get_state_history(_THREAD, filter={"step": 1}, limit=1)
+        _expect([state.metadata["step"] for state in states], [1])
+
+    # -- The store
+
+    async def add_files(self, start: int, end: int) -> None:
+        files = {f"/{number}.md": _text(FILE_BYTES) for number in range(start, end)}
+        values = {path: {"content": text, "encoding": "utf-8"} for path, text in files.items()}
+        self._put([PutOp(_FILES, path, value, index=False) for path, value in values.items()])
+        self._files = end
+
+    async def ls(self) -> None:
+        listing = StoreBackend(store=self._store, namespace=lambda _: _FILES).ls("/")
+        _expect(len({entry["path"] for entry in listing.entries}), self._files)
+
+    async def add_memories(self, start: int, end: int) -> None:
+        values = ({"text": _text(200), "is_rare": n == 0} for n in range(start, end))
+        self._put([PutOp(_ADA, f"m{n}", value) for n, value in enumerate(values, start)])
+
+    async def rare_filter(self) -> None:
+        _expect([item.key for item in self._store.search(_ADA, filter={"is_rare": True})], ["m0"])
+
+    async def semantic_search(self) -> None:
+        _expect(len(self._store.search(_ADA, query="my order", limit=5)), 5)
+
+    async def add_users(self, start: int, end: int) -> None:
+        namespaces = [(f"user-{number}", "memories") for number in range(start, end)]
+        self._put([PutOp(namespace, "m", {"text": _text(200)}, False) for namespace in namespaces])
+
+    async def search_all_users(self) -> None:
+        _expect(len(self._store.search(())), 10)
+
+    # -- A worker that serves one customer after another
+
+    async def add_customers(self, start: int, end: int) -> None:
+        model = _Model()
+
+        def answer(state: MessagesState) -> dict[str, Any]:
+            namespace = ("memories", get_config()["configurable"]["user_id"])
+            _expect(len(get_store().search(namespace, query="my order", limit=3)), 3)
+            return {"messages": [model.invoke(state["messages"])]}
+
+        bot = _graph(answer, checkpointer=self._saver, store=self._store)
+        for user in (f"user-{number}" for number in range(start, end)):
+            keys = map(str, range(MEMORIES_PER_CUSTOMER))
+            self._put([PutOp(("memories", user), key, {"text": _text(200)}) for key in keys])
+            roles = [AIMessage, HumanMessage] * (MESSAGES_PER_CUSTOMER // 2)
+            config = {"configurable": {"thread_id": user, "user_id": user}}
+            messages = [role(_text(300)) for role in roles]
+            bot.invoke({"messages": messages}, config, durability="exit")
+
+    # -- A trace beside removed threads
+
+    async def add_removed_threads(self, count: int) -> None:
+        """Each has one key, because retention leaves the same of any thread."""
+        self._client.retention.set(max_age=KEPT_HISTORY)
+        async with AsyncStatehouse(self._address, timeout=_TIMEOUT_S) as client:
+            for start in range(0, count, _REMOVALS_AT_ONCE):
+                ids = [str(uuid.uuid4()) for _ in range(min(_REMOVALS_AT_ONCE, count - start))]
+                async with client.begin_transaction() as transaction:
+                    for thread_id in ids:
+                        transaction.write(thread_id, "newest", 1)
+                self._last_removed = ids[-1], (await client.head()).commit_ts
+                await asyncio.gather(*map(client.remove_agent, ids))
+
+    async def add_live_threads(self) -> None:
+        def answer(state: MessagesState) -> dict[str, Any]:
+            is_wrong = get_config()["configurable"]["thread_id"] == "live-0"
+            return {"messages": [AIMessage(f"Return it {_WRONG_TEXT}." if is_wrong else "Hello.")]}
+
+        bot = _graph(answer, checkpointer=self._saver)
+        for number in range(LIVE_THREADS):
+            bot.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": f"live-{number}"}})
+
+    async def wait_for_retention(self) -> None:
+        thread_id, written_at = self._last_removed
+        with suppress(TrimmedError):
+            while True:
+                self._client.get(thread_id, "newest", at=written_at)
+                await asyncio.sleep(0.2)
+
+    async def trace(self) -> None:
+        trace = provenance.trace(self._client, _WRONG_TEXT, thread="live-0")
+        _expect([row.thread_id for row in trace.threads], ["live-0"])
+
+
+@asynccontextmanager
+async def application(_process: int, endpoint: dict[str, Any]) -> AsyncIterator[Application]:
+    # Each new store would warn that its reads outside a graph are not recorded.
+    logging.getLogger("statehouse").setLevel(logging.ERROR)
+    instance = Application(endpoint)
+    try:
+        yield instance
+    finally:
+        instance.close()

@@ -1,0 +1,352 @@
+"""What grows with a deployment's age and size, each at a young and an old size.
+
+A time is the CPU time of the application and the server together, on one server of each system.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+from uuid import uuid4
+
+from statehouse._shared import erasure_log
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
+
+from scripts.bench import checkout, workers
+from scripts.bench.errors import BenchmarkError, SkippedError
+from scripts.bench.loads.age import FILE_BYTES, KEPT_HISTORY, application
+from scripts.bench.machine import cpu_clock
+from scripts.bench.results import STATEHOUSE, Row, Target
+from scripts.bench.run import ROOT, Run, Samples, log
+from scripts.bench.servers import POSTGRESQL, postgresql
+from scripts.bench.servers.base import Server
+from scripts.bench.servers.postgresql import PostgresqlServer
+from scripts.bench.servers.statehouse import SingleNode
+from scripts.bench.workers import Load, Worker
+from statehouse import Statehouse
+
+ERASURES_PER_DAY: Final = 80
+"""20 customers, each with three threads and a memory."""
+MINUTES_PER_DAY: Final = 24 * 60
+CUSTOMERS_PER_CALL: Final = 300
+IDLE_PROBE_S: Final = 0.3
+IDLE_CPU_S: Final = 0.01
+IDLE_PROBES_MAX: Final = 100
+_REPORT_USAGE: Final = """
+import sys, time
+from statehouse.cli.main import run
+status = run(sys.argv[1:])
+print(time.process_time(), open("/proc/self/status").read())
+sys.exit(status)
+"""
+"""Runs statehousectl. The peak memory that `wait4` returns would include the parent's."""
+
+
+class Dimension(NamedTuple):
+    """Something that grows, and the calls that are measured at each size."""
+
+    title: str
+    add: str
+    """The method of `Application` that grows it."""
+    sizes: tuple[int, int]
+    quick_sizes: tuple[int, int]
+    calls: Mapping[str, str]
+    """The name of each row, by the method that it measures."""
+
+
+DIMENSIONS: Final = (
+    Dimension(
+        "Deep agent after {:,} turns",
+        "add_turns",
+        (10, 150),
+        (3, 12),
+        {
+            "get_state": "`get_state`",
+            "history": "ten states of history",
+            "filtered_history": "history filtered by `step`",
+            "turn": "a turn",
+        },
+    ),
+    Dimension("{:,} files", "add_files", (100, 3000), (50, 300), {"ls": "deepagents' `ls`"}),
+    Dimension(
+        "{:,} memories of a user",
+        "add_memories",
+        (100, 1000),
+        (20, 100),
+        {"rare_filter": "a rare filter", "semantic_search": "a semantic search"},
+    ),
+    Dimension(
+        "{:,} users' namespaces",
+        "add_users",
+        (100, 1000),
+        (20, 100),
+        {"search_all_users": "a search of all"},
+    ),
+)
+AT_MOST_TWICE_POSTGRESQL: Final = ("get_state", "history", "turn")
+
+
+class System(NamedTuple):
+    """A server, and a process with an application that uses it."""
+
+    server: Server
+    load: Load
+
+
+Releases = Mapping[str, Path]
+"""The checkouts of Statehouse to measure, by column."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--release", metavar="COMMIT", help="age: also measure the Statehouse of this commit"
+    )
+
+
+def _releases(run: Run) -> Releases:
+    releases = {STATEHOUSE: ROOT}
+    if run.options.release:
+        directory = checkout.export(run.options.release, run.directory / "release")
+        source = (directory / "sdk" / "statehouse" / "_shared" / "version.py").read_text()
+        (version,) = re.findall(r'^__version__.* = "(.*)"', source, re.MULTILINE)
+        releases[f"{STATEHOUSE} {version}"] = directory
+    return releases
+
+
+def _find_postgresql(run: Run) -> str | None:
+    """Return a server that has pgvector, from where the tests of the frameworks take it."""
+    if "postgresql" not in run.options.peers:
+        return None
+    prefix = Path(os.environ.get("PGVECTOR_PREFIX") or ROOT / "build" / "postgres")
+    program = prefix / "bin" / "postgres"
+    if not program.exists():
+        advice = f"micromamba create -p {prefix} -c conda-forge postgresql pgvector"
+        log(f"skipping postgresql: {advice}")
+        return None
+    run.versions[POSTGRESQL] = postgresql.version(str(program))
+    return str(program)
+
+
+def _node(run: Run, release: Path, clock_offset_s: int = 0) -> SingleNode:
+    node = SingleNode(run.directory / uuid4().hex[:8])
+    node.variables = {"PYTHONPATH": checkout.environment(release)["PYTHONPATH"]}
+    node.clock_offset_s = clock_offset_s
+    return node
+
+
+@contextmanager
+def _started(
+    run: Run, releases: Releases, postgres: str | None = None, clock_offset_s: int = 0
+) -> Iterator[dict[str, System]]:
+    """Start each system with new data and a new application."""
+    servers: dict[str, Server] = {
+        name: _node(run, release, clock_offset_s) for name, release in releases.items()
+    }
+    if postgres:
+        directory = run.directory / uuid4().hex[:8]
+        servers[POSTGRESQL] = PostgresqlServer(directory, None, postgres, standbys=False)
+    with ExitStack() as stack:
+        for server in servers.values():
+            stack.enter_context(server)
+        processes = [stack.enter_context(Worker(releases.get(name, ROOT))) for name in servers]
+        yield {
+            name: System(server, Load([process], application, server.endpoint()))
+            for (name, server), process in zip(servers.items(), processes, strict=True)
+        }
+
+
+def _call_all(systems: Mapping[str, System], method: str, *arguments: object) -> None:
+    workers.call_all([system.load for system in systems.values()], method, *arguments)
+
+
+def _settle(systems: Mapping[str, System]) -> None:
+    """Wait for the work that follows writes, which would be counted for the next call."""
+    for server, _ in systems.values():
+        if isinstance(server, PostgresqlServer):
+            server.query("vacuum analyze")  # As autovacuum soon would.
+    clock = cpu_clock(pid for server, _ in systems.values() for pid in server.pids)
+    for _ in range(IDLE_PROBES_MAX):
+        before_s = clock()
+        time.sleep(IDLE_PROBE_S)
+        if clock() - before_s < IDLE_CPU_S * len(systems):
+            return
+    raise BenchmarkError("a server does not become idle")
+
+
+def _sample_cold(system: System, method: str, namespace: str) -> dict[str, float]:
+    server, load = system
+    load.call("connect", namespace)
+    (before_bytes,) = load.call("received_bytes")
+    clock = cpu_clock([*server.pids, *load.pids])
+    before_s = clock()
+    load.call(method)
+    used_s = clock() - before_s
+    (after_bytes,) = load.call("received_bytes")
+    return {"ms": used_s * 1000, "MB": (after_bytes - before_bytes) / 1e6}
+
+
+def _cold_calls(
+    run: Run, systems: Mapping[str, System], method: str, namespace: str = "default"
+) -> dict[str, Samples]:
+    """Measure a call by workers that have not seen the data, on servers that have."""
+    _call_all(systems, method)
+    samplers = {
+        name: partial(_sample_cold, system, method, namespace) for name, system in systems.items()
+    }
+    return run.paired(samplers, at_full_load=True)
+
+
+def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
+    young, old = dimension.quick_sizes if run.quick else dimension.sizes
+    rows: dict[str, list[Row]] = {method: [] for method in dimension.calls}
+    for start, size in ((0, young), (young, old)):
+        title = dimension.title.format(size)
+        log(title)
+        _call_all(systems, "connect")
+        _call_all(systems, dimension.add, start, size)
+        _settle(systems)
+        for method, name in dimension.calls.items():
+            samples = _cold_calls(run, systems, method)
+            is_bounded = size == old and method in AT_MOST_TWICE_POSTGRESQL
+            target = Target(2, POSTGRESQL) if is_bounded else None
+            rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"], target))
+            if method == "ls" and size == old:
+                target = Target(2 * size * FILE_BYTES / 1e6)
+                rows[method].append(Row(f"{title}: what it receives", "MB", samples["MB"], target))
+    for of_method in rows.values():
+        yield from of_method
+
+
+def _calls(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
+    *others, users = DIMENSIONS
+    # A search of all namespaces must not find the other dimensions' data.
+    for dimensions in (others, [users]):
+        with _started(run, releases, postgres) as systems:
+            for dimension in dimensions:
+                yield from _grow(run, systems, dimension)
+
+
+def _memory_mib(systems: Mapping[str, System]) -> Samples:
+    return {name: system.load.call("memory_mib") for name, system in systems.items()}
+
+
+def _worker_memory(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
+    young, old = (3, 20) if run.quick else (30, 1500)
+    with _started(run, releases, postgres) as systems:
+        _call_all(systems, "connect", "default", True)
+        _call_all(systems, "add_customers", 0, young)
+        first = _memory_mib(systems)
+        # PostgreSQL's saver and store have no cache, and indexing the vectors would take minutes.
+        ours = {name: systems[name] for name in releases}
+        for start in range(young, old, CUSTOMERS_PER_CALL):
+            log(f"{start:,} of {old:,} customers")
+            _call_all(ours, "add_customers", start, min(old, start + CUSTOMERS_PER_CALL))
+        last = _memory_mib(ours)
+    yield Row(f"A worker's memory after {young:,} customers", "MiB", first)
+    target = Target(round(first[STATEHOUSE][0]) + 150)
+    yield Row(f"A worker's memory after {old:,} customers", "MiB", last, target)
+
+
+def _trace(run: Run, releases: Releases) -> Iterator[Row]:
+    count = 1000 if run.quick else 10_000
+    log(f"removing {count:,} threads")
+    # So few hours are no jump of the date, after which a node would delay its retention.
+    offset_s = -3 * int(KEPT_HISTORY.total_seconds())
+    with _started(run, releases, clock_offset_s=offset_s) as systems:
+        _call_all(systems, "connect")
+        _call_all(systems, "add_removed_threads", count)
+        for server, _ in systems.values():
+            server.clock_offset_s = 0
+            server.restart()
+        for namespace in ("young", "default"):
+            _call_all(systems, "connect", namespace)
+            _call_all(systems, "add_live_threads")
+        _call_all(systems, "wait_for_retention")
+        _settle(systems)
+        old = _cold_calls(run, systems, "trace")["ms"]
+        young = _cold_calls(run, systems, "trace", "young")["ms"]
+    yield Row("A trace beside no removed threads", "ms", young)
+    yield Row(f"A trace beside {count:,} removed threads", "ms", old)
+
+
+def _write_erasure_log(file: Path, latest: ErasureExport, days: int) -> None:
+    """Write a log just before its daily compaction.
+
+    Its erasures are those of a cluster that this one was restored from, because committing them
+    would take most of the benchmark's time.
+    """
+    earlier = replace(latest, cluster_id=uuid4().hex)
+    lines = []
+    for day in range(days):
+        commits = range(day * ERASURES_PER_DAY + 1, (day + 1) * ERASURES_PER_DAY + 1)
+        erasures = tuple(
+            ErasureRecord(
+                ts, latest.exported_at, "default", str(uuid4()), "", "", True, "request 4711", 0, ts
+            )
+            for ts in commits
+        )
+        export = replace(earlier, after=commits[0] - 1, through=commits[-1], erasures=erasures)
+        lines.append(erasure_log.encode(export))
+    file.write_bytes(b"".join(lines))
+    erasure_log.append(file, latest, log)
+    position = replace(latest, after=latest.through)
+    erasure_log.compact(file, lambda: position, log)
+    with file.open("ab") as out:
+        out.write(erasure_log.encode(position) * (MINUTES_PER_DAY if days else 0))
+
+
+def _sample_erasures(
+    node: SingleNode, release: Path, source: Path, *, is_incremental: bool
+) -> dict[str, float]:
+    """Run the step as the release's own backup script does."""
+    script = (release / "deploy" / "systemd" / "statehouse-backup").read_text()
+    options = ["--incremental"] if is_incremental and "--incremental" in script else []
+    file = shutil.copy(source, source.with_name("erasures"))
+    command = [sys.executable, "-P", "-c", _REPORT_USAGE, "erasures", *options, file]
+    environment = checkout.environment(release) | {"STATEHOUSE_URL": node.url}
+    clock = cpu_clock(node.pids)
+    before_s = clock()
+    output = subprocess.check_output(command, env=environment, text=True)
+    ((own_s, peak_kib),) = re.findall(r"^([\d.]+) Name:.*^VmHWM:\s*(\d+)", output, re.M | re.S)
+    return {"ms": (float(own_s) + clock() - before_s) * 1000, "MiB": int(peak_kib) / 1024}
+
+
+def _erasure_log(run: Run, releases: Releases) -> Iterator[Row]:
+    days = 30 if run.quick else 5 * 365
+    log(f"an erasure log of {days:,} days")
+    with _node(run, ROOT) as node, Statehouse(node.url, timeout=60) as client:
+        client.put("bot", "answer", 1)
+        new, old = run.directory / "new.log", run.directory / "old.log"
+        _write_erasure_log(new, client.cluster.export_erasures(), 0)
+        _write_erasure_log(old, client.cluster.export_erasures(), days)
+        for title, file, is_incremental in (
+            ("`erasures` after an incremental backup, new", new, True),
+            (f"`erasures` after an incremental backup, {days:,} days old", old, True),
+            (f"`erasures` after a full backup, {days:,} days old", old, False),
+        ):
+            samplers = {
+                name: partial(_sample_erasures, node, release, file, is_incremental=is_incremental)
+                for name, release in releases.items()
+            }
+            samples = run.paired(samplers, at_full_load=True)
+            yield Row(title, "ms", samples["ms"])
+            yield Row(f"{title}: memory", "MiB", samples["MiB"])
+
+
+def measure(run: Run) -> Iterator[Row]:
+    if sys.platform != "linux":
+        raise SkippedError("it reads its measurements from /proc")
+    releases, postgres = _releases(run), _find_postgresql(run)
+    yield from _calls(run, releases, postgres)
+    yield from _worker_memory(run, releases, postgres)
+    yield from _trace(run, releases)
+    yield from _erasure_log(run, releases)
