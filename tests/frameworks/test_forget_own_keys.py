@@ -210,7 +210,9 @@ def test_expire_leaves_and_names_own_keys(client, monkeypatch, capsys, options):
     client.put("bank", "balance", 1000)
     for thread in ("bank", "ticket"):
         post(client, thread)
-    monkeypatch.setattr(expire_command, "_cutoff", lambda _: datetime.now(UTC) + timedelta(hours=1))
+    monkeypatch.setattr(
+        expire_command, "_cutoff", lambda *_: datetime.now(UTC) + timedelta(hours=1)
+    )
     command = ["expire", "--idle", "1h", *options]
 
     assert run([*command, "--dry-run"]) == 0
