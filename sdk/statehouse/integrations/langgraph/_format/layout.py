@@ -6,7 +6,7 @@ The node reads parts of this package's formats too. Before you change one, see
 
 import json
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -258,10 +258,16 @@ def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
     return channels
 
 
-def steps_since_snapshot(metadata: Mapping[str, Any]) -> int:
-    """Return the most steps that any of those channels has gone without a stored value."""
-    counters = metadata.get("counters_since_delta_snapshot", {})
-    return max((steps for _updates, steps in counters.values()), default=0)
+def delta_counters(metadata: Mapping[str, Any]) -> Mapping[str, Sequence[int]]:
+    """Return the updates and the steps that each of those has had since its last stored value."""
+    counters: Mapping[str, Sequence[int]] = metadata.get("counters_since_delta_snapshot", {})
+    return counters
+
+
+def steps_since_snapshot(metadata: Mapping[str, Any], channels: Iterable[str]) -> int:
+    """Return the most steps that any of some channels has gone without a stored value."""
+    counters = delta_counters(metadata)
+    return max((counters[name][1] for name in channels if name in counters), default=0)
 
 
 def time_of_id(checkpoint_id: str) -> datetime | None:

@@ -44,6 +44,9 @@ class DeltaHistory(NamedTuple):
     records_after: str
     writes_after: str
     """Its records and its pending writes sort after these keys."""
+    record_count: int
+    write_count: int
+    """How many of each are known from there up to the checkpoint, including skipped ones."""
     seed_chunks: tuple[Get, ...]
     rows: Rows
     messages: message_lists.Known
@@ -58,6 +61,7 @@ class GraphCache:
     def __init__(self, memory: Cache) -> None:
         self._complete = Partition(memory)
         self._histories = Partition(memory)
+        self._older_histories = Partition(memory)
         self._without_contents: dict[GraphKeys, GraphState] = {}
 
     def get(self, graph: GraphKeys) -> GraphState | None:
@@ -71,24 +75,33 @@ class GraphCache:
         self._without_contents[graph] = state.without_contents()
         self._complete.put(graph, state, _size_bytes(state.rows, state.messages.values()))
 
-    def get_history(self, graph: GraphKeys) -> DeltaHistory | None:
-        """Return the last known history of the delta channels, which may be out of date."""
-        history: DeltaHistory | None = self._histories.get(graph)
+    def get_history(self, graph: GraphKeys, *, is_older: bool = False) -> DeltaHistory | None:
+        """Return the last known history of the delta channels, which may be out of date.
+
+        That of an older checkpoint is kept apart, so that looking back does not slow the next turn.
+        """
+        partition = self._older_histories if is_older else self._histories
+        history: DeltaHistory | None = partition.get(graph)
         return history
 
-    def put_history(self, graph: GraphKeys, history: DeltaHistory) -> None:
+    def put_history(self, graph: GraphKeys, history: DeltaHistory, *, is_older: bool) -> None:
         """Store a history, evicting the least recently stored contents."""
-        self._histories.put(graph, history, _size_bytes(history.rows, [history.messages]))
+        partition = self._older_histories if is_older else self._histories
+        partition.put(graph, history, _size_bytes(history.rows, [history.messages]))
+        if not is_older:
+            # Loading the latest state drops erased text from memory, also that of older states.
+            self._older_histories.discard(graph)
 
     def discard(self, graph: GraphKeys) -> None:
         """Forget a graph."""
         self._histories.discard(graph)
+        self._older_histories.discard(graph)
         self._complete.discard(graph)
         self._without_contents.pop(graph, None)
 
     def discard_contents(self, thread: str) -> None:
         """Drop the values of all graphs of a thread from memory."""
-        for partition in (self._complete, self._histories):
+        for partition in (self._complete, self._histories, self._older_histories):
             for graph in partition.keys():  # noqa: SIM118
                 if graph.thread == thread:
                     partition.discard(graph)

@@ -7,12 +7,12 @@ nothing needs invalidating. See docs/design/integrations.md#the-savers-cache.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse._bridge import ALL_VALUES, read_changed
 from statehouse._values.codec import Encoded, encode
-from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.models.state import us_of_datetime
 
 _ROW_OVERHEAD_BYTES: Final = 512
@@ -62,6 +62,49 @@ def size_bytes(rows: Rows) -> int:
     return sum([row.size_bytes for row in rows.values()])
 
 
+class Listing(NamedTuple):
+    """A graph's records and pending writes in a range of keys. Values may be omitted."""
+
+    records: Mapping[str, Any] = NO_ROWS
+    """By key."""
+    records_after: str = ""
+    """`records` has every key between this one and its highest."""
+    writes: Sequence[Any] = ()
+    writes_after: str | None = None
+    """`writes` has every key after this one. None if it is incomplete."""
+    writes_before: str | None = None
+    """Where that range ends, if it does."""
+
+    def has_writes(self, first: str, last: str) -> bool:
+        """Return whether it has all pending writes from one `GraphKeys.writes` to another."""
+        starts_in_time = self.writes_after is not None and self.writes_after <= first
+        return starts_in_time and (self.writes_before is None or last < self.writes_before)
+
+
+def has_value(row: Any) -> bool:
+    """Return False if the node omitted a row's value, and the cache did not have it."""
+    return type(row) is Row or type(row) is StateResult
+
+
+async def read_new(
+    client: AsyncStatehouse,
+    cached: Rows,
+    queries: Sequence[Get | Scan],
+    others: Sequence[tuple[Get | Scan, int]] = (),
+) -> list[Any]:
+    """Like `read`, but a value that is neither cached nor newer than the cache stays omitted."""
+    last = max([row.commit_ts for row in cached.values()], default=ALL_VALUES)
+    results = await read_changed(client, [*((query, last) for query in queries), *others])
+
+    def from_cache(result: Any) -> Any:
+        row = None if type(result) is StateResult else cached.get(result.key)
+        return row if row is not None and _is_same_version(row, result) else result
+
+    for number, found in enumerate(results[: len(queries)] if cached else ()):
+        results[number] = [*map(from_cache, found)] if type(found) is list else from_cache(found)
+    return results
+
+
 async def read(
     client: AsyncStatehouse,
     cached: Rows,
@@ -72,30 +115,48 @@ async def read(
 
     `others` are further queries of the same snapshot, each with `ALL_VALUES` or `NO_VALUES`.
     """
-    last = max([row.commit_ts for row in cached.values()], default=ALL_VALUES)
-    results = await read_changed(client, [*((query, last) for query in queries), *others])
+    results = await read_new(client, cached, queries, others)
     if not cached:
         return results
     lists = [found if isinstance(found, list) else [found] for found in results[: len(queries)]]
-    missing = []
-    for query, found in zip(queries, lists, strict=True):
-        for index, omitted in enumerate(found):
-            if type(omitted) is StateResult:
-                continue
-            row = cached.get(omitted.key)
-            if row is not None and _is_same_version(row, omitted):
-                found[index] = row
-            else:
-                missing.append((Get(query.agent_id, omitted.key, at=query.at), found, index))
-    for batch in batches(missing, lambda _: 0):
-        fetched = await client.read(*(get for get, _, _ in batch))
-        for (_, found, index), result in zip(batch, fetched, strict=True):
-            if not (result.exists and _is_same_version(row := Row.of(result), found[index])):
-                return await read(client, NO_ROWS, queries, others)  # It has changed meanwhile.
-            found[index] = row
+    omitted = {
+        Get(query.agent_id, row.key, at=query.at): row
+        for query, found in zip(queries, lists, strict=True)
+        for row in found
+        if not has_value(row)
+    }
+    if not omitted:
+        return results
+    fetched = await _fetch(client, omitted)
+    if fetched is None:
+        return await read(client, NO_ROWS, queries, others)
     for number, (query, found) in enumerate(zip(queries, lists, strict=True)):
-        results[number] = found[0] if isinstance(query, Get) else found
+        rows = [fetched.get(Get(query.agent_id, row.key, at=query.at), row) for row in found]
+        results[number] = rows[0] if isinstance(query, Get) else rows
     return results
+
+
+async def read_omitted(
+    client: AsyncStatehouse, thread: str, rows: Sequence[Any]
+) -> list[Any] | None:
+    """Return rows that were just listed with their values, or None if one has changed since."""
+    fetched = await _fetch(
+        client, {Get(thread, row.key): row for row in rows if not has_value(row)}
+    )
+    if fetched is None:
+        return None
+    return [row if has_value(row) else fetched[Get(thread, row.key)] for row in rows]
+
+
+async def _fetch(client: AsyncStatehouse, omitted: Mapping[Get, Any]) -> dict[Get, Row] | None:
+    """Read omitted values. Returns None if a key has another version by now."""
+    rows = {}
+    for batch in batches(omitted, query_bytes):
+        for get, result in zip(batch, await client.read(*batch), strict=True):
+            if not (result.exists and _is_same_version(row := Row.of(result), omitted[get])):
+                return None
+            rows[get] = row
+    return rows
 
 
 def _is_same_version(row: Row, omitted: Any) -> bool:

@@ -2,10 +2,11 @@
 
 LangGraph's default implementation loads every intermediate checkpoint in full, one at a time. Here
 the cache only predicts which keys a load needs. One read lists those, and the load then proceeds as
-without a cache, reading whatever else it needs.
+without a cache, reading whatever else it needs. For a rarely written channel, it skips most
+ancestors; see `skipping.py`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -25,7 +26,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cache import DeltaHistory, GraphCache
-from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Listing, Rows, has_value
 from statehouse.integrations.langgraph._saver.reader import (
     ANCESTOR_BATCH_SIZE,
     DECODING_ERRORS,
@@ -40,22 +41,39 @@ from statehouse.integrations.langgraph._saver.reader import (
     unsplit_values,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.skipping import (
+    CannotSkipError,
+    Skipper,
+    rarely_written,
+)
 
 _NEW_ROWS_MAX: Final = 2 * ANCESTOR_BATCH_SIZE
 """How far a scan may go beyond the cached rows: the later ones may belong to other branches."""
+
+_OLDER_ROWS_MAX: Final = 20
+"""The same for a scan that goes backwards from an older checkpoint."""
 
 _SEED_CHUNKS_MAX: Final = 1000
 """In the first read, which is limited to 1,024 queries."""
 
 
 class _Prefetched(NamedTuple):
-    """The present rows of the keys that the previous load used, and of later ones."""
+    """The present rows of the keys that the previous load used, and of their neighbors."""
 
-    records: Mapping[str, Any] = NO_ROWS
-    writes: Iterable[Any] = ()
-    writes_after: str | None = None
-    """`writes` has all pending writes after this key. None if it is incomplete."""
+    listing: Listing = Listing()
     seed_chunks: Mapping[Get, Any] = {}
+
+
+class _Found(NamedTuple):
+    """What a checkpoint's delta channels are rebuilt from."""
+
+    walk: Ancestors
+    """Its records are those before any skipping, and its seeds those of all channels."""
+    write_rows: dict[str, list[Any]]
+    """The pending writes of those records."""
+    writes: list[StoredWrite]
+    seeds: dict[str, Serialized]
+    seed_chunks: dict[Get, Any]
 
 
 async def delta_history(
@@ -78,21 +96,30 @@ async def _load(
     checkpoint_id: str | None,
     names: list[str],
 ) -> dict[str, dict[str, Any]]:
-    cached, state = cache.get_history(graph), cache.get(graph)
     key = checkpoint_id and graph.checkpoint(checkpoint_id)
-    # Listing a thread's states goes backwards, where each scan would be longer than the last.
-    is_older = bool(cached and key and key < cached.checkpoint_key)
-    ahead = _Prefetched() if cached is None or is_older else await _prefetch(client, graph, cached)
+    cached, is_older = _closest_history(cache, graph, key)
+    ahead = _Prefetched()
+    if cached is not None:
+        ahead = await _prefetch(client, graph, cached, key if is_older else None)
     target = await _target(client, graph, key, ahead)
     if target is None or not names:
         return {name: {"writes": []} for name in names}
-    if target.key not in ahead.records:  # It may be newer, as may the writes of its ancestors.
+    if target.key not in ahead.listing.records:  # It may be newer, as may its ancestors' writes.
         ahead = _Prefetched()
-    walk = await _walk(client, codec, graph, target, names, ahead)
-    write_rows = await _write_rows(client, graph, target, walk.records, ahead)
+    codec.check_readable(target.value)
+    state = cache.get(graph)
     current = NO_ROWS if state is None else state.rows
-    seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
-    writes = _writes_since_seeds(graph, walk, write_rows, names)
+    skipper = Skipper(client, codec, graph, target, ahead.listing)
+    find = partial(_find, client, codec, graph, target, names, ahead, current, skipper)
+    found = None
+    if rare := rarely_written(target, codec.metadata(target.value["metadata"]), names):
+        # Only the complete walk may decide that something is lost.
+        with suppress(CannotSkipError, LostValueError):
+            found = await find(rare)
+    if found is None:
+        found = await find(frozenset())
+
+    walk, _, writes, seeds, _ = found
     serialized = [*(write.value for write in writes), *seeds.values()]
     known = cached.messages if cached else {}
     try:
@@ -108,29 +135,64 @@ async def _load(
         history[name]["seed"] = value
     for name in walk.seeds.keys() - seeds.keys():
         history[name]["seed"] = (await unsplit_values(client, codec, graph, walk.seeds[name]))[name]
-    if not is_older:
-        records = [target, *walk.records]
-        cache.put_history(graph, _to_cache(graph, records, write_rows, seed_chunks, ahead, known))
+    to_cache = _to_cache(graph, target, found, ahead.listing, skipper, known)
+    cache.put_history(graph, to_cache, is_older=is_older)
     return history
 
 
-async def _prefetch(client: AsyncStatehouse, graph: GraphKeys, cached: DeltaHistory) -> _Prefetched:
-    limit = len(cached.rows) + _NEW_ROWS_MAX
-    scans = (
-        Scan(graph.thread, graph.checkpoints, limit, after=cached.records_after),
-        Scan(graph.thread, graph.all_writes, limit, after=cached.writes_after),
-    )
-    gets = cached.seed_chunks[:_SEED_CHUNKS_MAX]
-    # The previous seed may be gone, after retention or a restore.
-    with suppress(TrimmedError, PointOutOfRangeError):
-        records, writes, *chunks = await cached_rows.read(client, cached.rows, [*scans, *gets])
-        return _Prefetched(
-            {record.key: record for record in records},
-            writes,
-            cached.writes_after if len(writes) < limit else None,
-            dict(zip(gets, chunks, strict=True)),
+def _closest_history(
+    cache: GraphCache, graph: GraphKeys, key: str | None
+) -> tuple[DeltaHistory | None, bool]:
+    """Return the history that best predicts a load, and whether a later checkpoint was loaded."""
+    latest = cache.get_history(graph)
+    if latest is None or not key or key >= latest.checkpoint_key:
+        return latest, False
+    older = cache.get_history(graph, is_older=True)
+    return older if older and key <= older.checkpoint_key else latest, True
+
+
+async def _prefetch(
+    client: AsyncStatehouse, graph: GraphKeys, cached: DeltaHistory, older_key: str | None
+) -> _Prefetched:
+    """List the keys that a load probably needs, in one read.
+
+    A turn needs those of the previous load, and the new ones. A page of history goes backwards, so
+    for the checkpoint with `older_key` as many keys are listed from there towards the root.
+    """
+    thread, writes_before = graph.thread, None
+    if older_key:
+        record_limit = cached.record_count + _OLDER_ROWS_MAX
+        write_limit = cached.write_count + _OLDER_ROWS_MAX
+        writes_before = graph.writes(GraphKeys.of_checkpoint(thread, older_key)[1])
+        scans = (
+            Scan(thread, graph.checkpoints, record_limit, True, after=f"{older_key} "),
+            Scan(thread, graph.all_writes, write_limit, True, after=writes_before),
         )
-    return _Prefetched()
+    else:
+        limit = max(len(cached.rows), cached.record_count, cached.write_count) + _NEW_ROWS_MAX
+        scans = (
+            Scan(thread, graph.checkpoints, limit, after=cached.records_after),
+            Scan(thread, graph.all_writes, limit, after=cached.writes_after),
+        )
+    gets = cached.seed_chunks[:_SEED_CHUNKS_MAX]
+    try:
+        records, writes, *chunks = await cached_rows.read_new(client, cached.rows, [*scans, *gets])
+    except (TrimmedError, PointOutOfRangeError):
+        return _Prefetched()  # The previous seed may be gone, after retention or a restore.
+
+    writes_after: str | None
+    if older_key:
+        records_after = records[-1].key if len(records) == record_limit else ""
+        writes_after = writes[-1].key if len(writes) == write_limit else ""
+        writes.reverse()
+    else:
+        records_after = cached.records_after
+        writes_after = cached.writes_after if len(writes) < limit else None
+    by_key = {record.key: record for record in records}
+    return _Prefetched(
+        Listing(by_key, records_after, writes, writes_after, writes_before),
+        {get: chunk for get, chunk in zip(gets, chunks, strict=True) if has_value(chunk)},
+    )
 
 
 async def _target(
@@ -138,11 +200,38 @@ async def _target(
 ) -> Any:
     """Return the record with a key, or without one the latest. None if it was never stored."""
     if key:
-        record = ahead.records.get(key) or await client.get_state(graph.thread, key)
+        record = ahead.listing.records.get(key)
+        if record is None or not has_value(record):
+            record = await client.get_state(graph.thread, key)
         check_not_deleted(graph, record)
         return record or None
     latest = await client.scan_prefix(graph.thread, graph.checkpoints, limit=1, reverse=True)
     return next(iter(latest), None)
+
+
+async def _find(
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    target: Any,
+    names: list[str],
+    ahead: _Prefetched,
+    current: Rows,
+    skipper: Skipper,
+    rare: Set[str],
+) -> _Found:
+    """Walk every ancestor up to the seeds of the other channels, and then skip for the `rare`."""
+    walk = await _walk(client, codec, graph, target, names, ahead.listing, rare)
+    write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
+    writes = _writes_since_seeds(graph, walk, write_rows, names)
+    if remaining := sorted(rare - walk.seeds.keys()):
+        start = walk.records[-1] if walk.records else target
+        for name, earlier in (await skipper.histories(start, remaining)).items():
+            writes = earlier.writes + writes
+            walk.restored_at[name] += earlier.restored_at
+            if earlier.seed is not None:
+                walk.seeds[name] = earlier.seed
+    return _Found(walk, write_rows, writes, *await _seeds(client, graph, walk, ahead, current))
 
 
 async def _walk(
@@ -151,13 +240,14 @@ async def _walk(
     graph: GraphKeys,
     target: Any,
     names: list[str],
-    ahead: _Prefetched,
+    listing: Listing,
+    rare: Set[str],
 ) -> Ancestors:
     """Find the ancestors up to the seeds. Raises LostValueError if one that is needed is gone."""
-    codec.check_readable(target.value)
     metadata = codec.metadata(target.value["metadata"])
-    expected = steps_since_snapshot(metadata)
-    walk = await ancestors(client, codec, graph, target, names, expected, ahead.records)
+    expected = steps_since_snapshot(metadata, set(names) - rare)
+    known = {key: record for key, record in listing.records.items() if has_value(record)}
+    walk = await ancestors(client, codec, graph, target, names, expected, known, optional=rare)
     incomplete = set(delta_channels(metadata)).intersection(names) - walk.seeds.keys()
     if walk.is_broken and incomplete:
         raise lost_value_error(graph, target, f"the history of channel {min(incomplete)}")
@@ -165,7 +255,7 @@ async def _walk(
 
 
 async def _write_rows(
-    client: AsyncStatehouse, graph: GraphKeys, target: Any, records: list[Any], ahead: _Prefetched
+    client: AsyncStatehouse, graph: GraphKeys, target: Any, records: list[Any], listing: Listing
 ) -> dict[str, list[Any]]:
     """Read the pending writes of the ancestors of `target`, by `GraphKeys.writes`.
 
@@ -175,12 +265,14 @@ async def _write_rows(
 
     def add(page: Iterable[Any]) -> None:
         for row in page:
-            rows.get(f"{row.key.rsplit('/', 2)[0]}/", []).append(row)
+            rows.get(_prefix_of(row), []).append(row)
 
     unread, after = sorted(rows), ""
-    if unread and ahead.writes_after is not None and ahead.writes_after <= unread[0]:
-        add(ahead.writes)
-        return rows
+    if unread and listing.has_writes(unread[0], unread[-1]):
+        listed = [row for row in listing.writes if row.key > unread[0] and _prefix_of(row) in rows]
+        if (complete := await cached_rows.read_omitted(client, graph.thread, listed)) is not None:
+            add(complete)
+            return rows
     while unread:
         scan = Scan(
             graph.thread, graph.all_writes, ANCESTOR_BATCH_SIZE, after=max(after, unread[0])
@@ -194,6 +286,11 @@ async def _write_rows(
         after = page[-1].key
         unread = [prefix for prefix in unread if prefix > after or after.startswith(prefix)]
     return rows
+
+
+def _prefix_of(write_row: Any) -> str:
+    """Return the `GraphKeys.writes` of the checkpoint that a pending write belongs to."""
+    return f"{write_row.key.rsplit('/', 2)[0]}/"
 
 
 async def _seeds(
@@ -236,21 +333,37 @@ def _writes_since_seeds(
 
 def _to_cache(
     graph: GraphKeys,
-    records: list[Any],
-    write_rows: dict[str, list[Any]],
-    seed_chunks: dict[Get, Any],
-    ahead: _Prefetched,
+    target: Any,
+    found: _Found,
+    listing: Listing,
+    skipper: Skipper,
     messages: message_lists.Known,
 ) -> DeltaHistory:
-    """Keep every row that the next load will list. `records` starts with the checkpoint's own."""
-    records_after = min([record.key for record in records])[:-1]
-    writes_after = min([*write_rows, graph.writes(records[0].value["id"])])
+    """Keep the rows that the next load will need, and what it takes to list them."""
+    records, own_writes = [target, *found.walk.records], graph.writes(target.value["id"])
+    walked_from = min([record.key for record in records])
+    walked_writes_from = min([*found.write_rows, own_writes])
+    write_rows = [*chain.from_iterable(found.write_rows.values())]
     rows = chain(
-        [record for record in ahead.records.values() if record.key > records_after],
-        [row for row in ahead.writes if row.key > writes_after],
+        [row for row in listing.records.values() if row.key >= walked_from and has_value(row)],
+        [row for row in listing.writes if row.key > walked_writes_from and has_value(row)],
+        skipper.used.values(),
         records,
-        *write_rows.values(),
-        seed_chunks.values(),
+        write_rows,
+        found.seed_chunks.values(),
     )
-    bounds = records[0].key, records_after, writes_after
-    return DeltaHistory(*bounds, tuple(seed_chunks), cached_rows.by_key(rows), messages)
+
+    records_after = min(walked_from, skipper.oldest.key)[:-1]
+    writes_after = min(walked_writes_from, graph.writes(skipper.oldest.value["id"]))
+    record_keys = {*skipper.records, *[record.key for record in records]}
+    write_keys = {row.key for row in chain(skipper.writes, write_rows)}
+    return DeltaHistory(
+        checkpoint_key=target.key,
+        records_after=records_after,
+        writes_after=writes_after,
+        record_count=len([key for key in record_keys if records_after < key <= target.key]),
+        write_count=len([key for key in write_keys if writes_after < key < own_writes]),
+        seed_chunks=tuple(found.seed_chunks),
+        rows=cached_rows.by_key(rows),
+        messages=messages,
+    )

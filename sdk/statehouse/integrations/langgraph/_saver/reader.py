@@ -1,6 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -446,29 +446,26 @@ async def ancestors(
     channels: Iterable[str],
     expected: int = 0,
     prefetched: Mapping[str, Any] = NO_ROWS,
+    *,
+    optional: Set[str] = frozenset(),
 ) -> Ancestors:
     """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
 
     `expected` is the likely length of the walk. It only limits how far reads look ahead. Without
     a codec, the walk ends at a checkpoint that is stored as a single value. `prefetched` has
-    records that were just read, by key.
+    records that were just read, by key. The walk does not go on for the `optional` channels alone.
     """
     records: list[Any] = []
     seeds, remaining = dict[str, Any](), set(channels)
     visited = {record.value["id"]}
     restored_at: dict[str, list[int]] = {name: [] for name in remaining}
-    while remaining and record.value["parent"] and record.value["parent"] not in visited:
+    while remaining - optional and record.value["parent"] and record.value["parent"] not in visited:
         for name in remaining.intersection(record.value.get(RESTORED_SEEDS, ())):
             restored_at[name].append(record.commit_ts)
         visited.add(record.value["parent"])
         key = graph.checkpoint(record.value["parent"])
         if key not in prefetched:
-            # Ids increase over time, so most ancestors sort just before this key.
-            unread = expected - len(records)
-            limit = unread if 0 < unread < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
-            earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
-            parent, others = await client.read(Get(graph.thread, key), earlier_scan)
-            prefetched = {row.key: row for row in (parent, *others) if row.exists}
+            prefetched = await read_ancestors(client, graph, key, expected - len(records))
         if key not in prefetched:
             return Ancestors(records, seeds, is_broken=True, restored_at=restored_at)
         record = prefetched[key]
@@ -481,6 +478,17 @@ async def ancestors(
         seeds |= dict.fromkeys(remaining.intersection(stored), record)
         remaining.difference_update(stored)
     return Ancestors(records, seeds, is_broken=False, restored_at=restored_at)
+
+
+async def read_ancestors(
+    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int
+) -> dict[str, Any]:
+    """Read a record and a batch of its likely ancestors, by key. See `ancestors` for `expected`."""
+    limit = expected if 0 < expected < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
+    # Ids increase over time, so most ancestors sort just before this key.
+    earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
+    record, others = await client.read(Get(graph.thread, key), earlier_scan)
+    return {row.key: row for row in (record, *others) if row.exists}
 
 
 async def unsplit_values(

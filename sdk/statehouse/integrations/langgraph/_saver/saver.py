@@ -6,6 +6,7 @@ commit_ts, so nothing is stored twice.
 """
 
 import copy
+import secrets
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -19,7 +20,6 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial, wraps
 from os import PathLike
-from random import Random
 from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
@@ -211,7 +211,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._claim: ThreadClaim | None = None
         self._amendment: Amendment | None = None
         self._tagger = Tagger(self._user_field)
-        self._random = Random()
         self._group_commit = GroupCommit()
         self._recorder = Recorder(cache_bytes // 2) if record_requests else None
         self._step_inputs = StepInputs()
@@ -923,7 +922,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                 " checkpoints, take their versions from get_next_version; if this is a thread of"
                 " JavaScript, continue it in LangGraph.js"
             )
-        return next_version(current, self._random.getrandbits(32))
+        # A generator with a state would give the same suffixes to workers that were forked.
+        return next_version(current, secrets.randbits(32))
 
 
 async def _commit(

@@ -19,7 +19,11 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     delta_channels,
 )
-from statehouse.integrations.langgraph._saver.reader import load_channel, unsplit_values
+from statehouse.integrations.langgraph._saver.reader import (
+    load_channel,
+    read_ancestors,
+    unsplit_values,
+)
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.writer import Checkpoint
 
@@ -75,8 +79,9 @@ async def _delta_channels_among(
     if not latest:
         return set()
     record: Any = latest[0]
+    records: dict[str, Any] = {}
     deltas, undecided, visited = set[str](), set(candidates), set[str]()
-    while undecided and record.exists and record.key not in visited:
+    while undecided and record.key not in visited:
         visited.add(record.key)
         stored = record.value["values"]
         if WHOLE_CHECKPOINT in stored:
@@ -91,7 +96,13 @@ async def _delta_channels_among(
             return deltas | undecided.intersection(delta_channels(metadata))
         if not record.value["parent"]:
             return deltas | undecided  # No run says which they are, so any of them may be one.
-        record = await client.get_state(graph.thread, graph.checkpoint(record.value["parent"]))
+        key = graph.checkpoint(record.value["parent"])
+        if key not in records:
+            # Most walks end within a step or two, so the batches start small.
+            records = await read_ancestors(client, graph, key, expected=4 * len(visited))
+        if key not in records:
+            break
+        record = records[key]
     # A channel that is still undecided has lost an ancestor, which a prune would have kept for a
     # delta channel.
     return deltas

@@ -16,6 +16,11 @@ def next_version(current: str | None, suffix: int) -> str:
     return f"{int(counter) + 1:0{len(counter)}}.{suffix:08x}"
 
 
+def is_unique(version: Any) -> bool:
+    """Return whether a version has a suffix. The numbers of LangGraph.js recur on branches."""
+    return isinstance(version, str) and bool(version.partition(".")[2])
+
+
 def widened(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of a checkpoint with the versions that LangGraph's own savers continue."""
     seen = {node: _widened(versions) for node, versions in fields.get("versions_seen", {}).items()}

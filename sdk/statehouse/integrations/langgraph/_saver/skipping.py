@@ -1,0 +1,309 @@
+"""Finds the writes of a rarely written `DeltaChannel` without reading every checkpoint since them.
+
+A deep agent's `files` may have one write, and no snapshot for 5,000 steps. But each record has the
+channel's version, which changes with each update and has a random suffix. Records with the same
+version therefore descend from the same update, and have the same history of that channel, even on
+different branches. So the walk may continue from the earliest such record that it knows:
+
+    checkpoint   1   2   3   4   5  ...  750
+    version      -   -   7   7   7  ...   7       750 skips to 3, whose parent has the write
+
+The records at which the version changes are found by bisecting the list of their keys. That search
+only decides how far the walk can skip, and never what it returns.
+
+LangGraph's own savers also replay a write that no step applied, and that changed no version. Such a
+write belongs to a step that was stopped, or it came after the next checkpoint. Both show in the
+list of keys, so the writes of those steps are read too. If one is to the channel, or if anything is
+missing, the caller reads every ancestor instead. See docs/design/integrations.md#the-savers-cache.
+"""
+
+import math
+from bisect import bisect_left
+from collections.abc import Hashable, Iterable, Mapping
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._bridge import ALL_VALUES, NO_VALUES, read_changed
+from statehouse.integrations.langgraph._format.layout import (
+    RESTORED_SEEDS,
+    WHOLE_CHECKPOINT,
+    GraphKeys,
+    StoredWrite,
+    delta_counters,
+    steps_since_snapshot,
+)
+from statehouse.integrations.langgraph._saver.cached_rows import Listing, has_value, read_omitted
+from statehouse.integrations.langgraph._saver.reader import check_not_deleted, sorted_writes
+from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.versions import is_unique
+from statehouse.integrations.langgraph._saver.writer import is_error_or_interrupt
+
+_STEPS_PER_UPDATE_MIN: Final = 8
+"""For a channel that is written more often, the search would read most records anyway."""
+_SKIPPED_STEPS_MIN: Final = 50
+"""Fewer steps cost less to read than the search's calls."""
+_PROBES: Final = 6
+"""The records that one round of the search reads, unless it has more gaps to narrow."""
+_SPARE_KEYS: Final = 10
+"""How much longer a listing is than expected, so that a short branch needs no second one."""
+
+
+class CannotSkipError(Exception):
+    """Only a walk through every ancestor is certain to find a channel's history."""
+
+
+class ChannelHistory(NamedTuple):
+    """What the ancestors of a checkpoint have of one channel."""
+
+    seed: Any
+    """The record that has its last value, or None."""
+    restored_at: list[int]
+    """The commits that were found to have stored the seed again."""
+    writes: list[StoredWrite]
+    """Oldest first."""
+
+
+class _Path(NamedTuple):
+    """Where a walk has led. Ids are quoted, as in keys."""
+
+    last: Any
+    """The seed's record, or the root's."""
+    updated_ids: list[str]
+    """The checkpoints whose pending writes updated the channel, oldest first."""
+    restored_at: list[int]
+
+
+def rarely_written(record: Any, metadata: Mapping[str, Any], names: Iterable[str]) -> set[str]:
+    """Return the channels for which skipping is possible, and saves reading many checkpoints."""
+    counters, versions = delta_counters(metadata), record.value.get("channel_versions", {})
+    rare = set()
+    for name in counters.keys() & names:
+        updates, steps = counters[name]
+        is_possible = is_unique(versions.get(name)) and name not in record.value["values"]
+        if is_possible and steps >= _STEPS_PER_UPDATE_MIN * (updates + 1):
+            rare.add(name)
+    walked_anyway = steps_since_snapshot(metadata, set(names) - rare)
+    return {name for name in rare if counters[name][1] - walked_anyway >= _SKIPPED_STEPS_MIN}
+
+
+class Skipper:
+    """Continues the walk of one load, for the channels that still lack a seed.
+
+    Attributes:
+        records: The records that are listed, by key. Most have no value.
+        writes: The pending writes that are listed.
+        used: The rows whose values were needed, by key. The next load will need them again.
+        oldest: The earliest record that a walk has reached.
+    """
+
+    def __init__(
+        self, client: AsyncStatehouse, codec: Codec, graph: GraphKeys, target: Any, listing: Listing
+    ) -> None:
+        self._client = client
+        self._codec = codec
+        self._graph = graph
+        self._target = target
+        self._marks: dict[tuple[str, str], Hashable] = {}
+        self._listing = listing
+        self._records_after = listing.records_after
+        self.records = dict(listing.records)
+        self.writes = listing.writes
+        self.used: dict[str, Any] = {}
+        self.oldest = target
+
+    async def histories(self, start: Any, channels: Iterable[str]) -> dict[str, ChannelHistory]:
+        """Return what the ancestors of `start` have of each channel. Raises CannotSkipError."""
+        if start.key not in self.records:
+            self.records, self._records_after = {}, start.key
+        self.records[start.key] = start
+
+        paths = {name: await self._walk(start, name) for name in channels}
+        self.oldest = min((path.last for path in paths.values()), key=lambda record: record.key)
+        rows, irregular_ids = await self._list_writes(start)
+        updated_ids = {each for path in paths.values() for each in path.updated_ids}
+        writes = await self._read_writes(rows, updated_ids | irregular_ids)
+
+        histories = {}
+        for name, path in paths.items():
+            last_id = self._id_in(path.last.key)
+            for skipped_id in irregular_ids.difference(path.updated_ids):
+                is_written = any(write.channel == name for write in writes[skipped_id])
+                if is_written and skipped_id >= last_id:
+                    raise CannotSkipError
+            own = [w for each in path.updated_ids for w in writes[each] if w.channel == name]
+            seed = path.last if name in path.last.value["values"] else None
+            histories[name] = ChannelHistory(seed, path.restored_at, own)
+        return histories
+
+    # -- records --------------------------------------------------------------------------------
+
+    async def _walk(self, start: Any, channel: str) -> _Path:
+        """Go from a record to the channel's seed or to the root, skipping wherever possible."""
+        record, updated_ids, restored_at = start, list[str](), set[int]()
+        earliest = self._earliest_by_mark(channel)
+        while True:
+            self.used[record.key] = record
+            if channel in record.value.get(RESTORED_SEEDS, ()):
+                restored_at.add(record.commit_ts)
+            if (equivalent := earliest[self._mark(record, channel)]).key < record.key:
+                record = equivalent
+                continue
+            if channel in record.value["values"] or not record.value["parent"]:
+                return _Path(record, updated_ids[::-1], sorted(restored_at))
+            parent_key = self._graph.checkpoint(record.value["parent"])
+            if parent_key >= record.key:
+                raise CannotSkipError
+            parent = self.records.get(parent_key)
+            if parent is None or not has_value(parent):
+                await self._search(record, parent_key, channel)
+                earliest = self._earliest_by_mark(channel)
+                continue
+            if _version(parent, channel) != _version(record, channel):
+                updated_ids.append(self._id_in(parent_key))
+            record = parent
+
+    def _earliest_by_mark(self, channel: str) -> dict[Hashable, Any]:
+        """Return the earliest record with each mark, among those whose values are known."""
+        known = [record for record in self.records.values() if has_value(record)]
+        known.sort(key=lambda record: record.key, reverse=True)
+        return {self._mark(record, channel): record for record in known}
+
+    def _mark(self, record: Any, channel: str) -> Hashable:
+        """Return something that records share only if they have the same history of a channel."""
+        if (mark := self._marks.get((record.key, channel))) is not None:
+            return mark
+        version, snapshot_step = _version(record, channel), self._snapshot_step(record, channel)
+        if channel in record.value["values"]:
+            mark = record.key
+        elif version is None:
+            mark = "never written"
+        elif is_unique(version) and snapshot_step is not None:
+            # Older releases of LangGraph take a snapshot without changing the version.
+            mark = version, snapshot_step
+        else:
+            mark = record.key
+        self._marks[record.key, channel] = mark
+        return mark
+
+    def _snapshot_step(self, record: Any, channel: str) -> int | None:
+        """Return the step of a channel's last snapshot, if a record's metadata tells it."""
+        metadata = self._codec.metadata(record.value["metadata"])
+        step, counters = metadata.get("step"), delta_counters(metadata)
+        return step - counters[channel][1] if type(step) is int and channel in counters else None
+
+    async def _search(self, record: Any, parent_key: str, channel: str) -> None:
+        """Read a record's parent, and the earlier records between which the mark changes."""
+        steps = steps_since_snapshot(self._codec.metadata(record.value["metadata"]), [channel])
+        while parent_key <= self._records_after:
+            await self._list_records(max(steps, len(self.records)) + _SPARE_KEYS)
+        if parent_key not in self.records:
+            raise CannotSkipError
+        keys = sorted(key for key in self.records if key <= record.key)
+        snapshot_step = self._snapshot_step(record, channel)
+        unread = {parent_key, keys[0], *self._probes(keys, channel, snapshot_step)}
+        while unread:
+            for row in await self._read([self.records[key] for key in unread]):
+                self.records[row.key] = row
+            unread = self._probes(keys, channel, snapshot_step)
+
+    def _probes(self, keys: list[str], channel: str, snapshot_step: int | None) -> set[str]:
+        """Choose records in the gaps between known ones where the mark may change."""
+        known = [index for index, key in enumerate(keys) if has_value(self.records[key])]
+        gaps = []
+        for low, high in pairwise([-1, *known]):
+            if high == low + 1:
+                continue
+            later = self.records[keys[high]]
+            earlier_mark = self._mark(self.records[keys[low]], channel) if low >= 0 else None
+            step = self._codec.metadata(later.value["metadata"]).get("step")
+            is_before_seed = (
+                snapshot_step is not None and type(step) is int and step <= snapshot_step
+            )
+            if earlier_mark != self._mark(later, channel) and not is_before_seed:
+                gaps.append((low, high))
+        probes = set[str]()
+        for low, high in gaps:
+            stride = math.ceil((high - low) / (1 + max(1, _PROBES // len(gaps))))
+            probes.update(keys[low + stride : high : stride])
+        return probes
+
+    async def _list_records(self, limit: int) -> None:
+        """List the keys of more records, before those that are listed already."""
+        graph = self._graph
+        scan = Scan(graph.thread, graph.checkpoints, limit, True, after=min(self.records))
+        (rows,) = await read_changed(self._client, [(scan, NO_VALUES)])
+        self.records.update({row.key: row for row in rows})
+        self._records_after = rows[-1].key if len(rows) == limit else ""
+
+    def _id_in(self, record_key: str) -> str:
+        return record_key.removeprefix(self._graph.checkpoints)
+
+    # -- pending writes -------------------------------------------------------------------------
+
+    async def _list_writes(self, start: Any) -> tuple[dict[str, list[Any]], set[str]]:
+        """List the pending writes from the oldest record up to `start`, by their checkpoint's id.
+
+        Also return the ids of the checkpoints that may have a write which no step applied.
+        """
+        keys = sorted(self.records)
+        keys = keys[bisect_left(keys, self.oldest.key) : bisect_left(keys, start.key) + 1]
+        next_commits = {
+            self._id_in(key): self.records[next_key].commit_ts for key, next_key in pairwise(keys)
+        }
+        all_writes = self._graph.all_writes
+        prefixes = [f"{all_writes}{each}/" for each in next_commits]
+        if prefixes and not self._listing.has_writes(min(prefixes), max(prefixes)):
+            await self._scan_writes(min(prefixes), max(prefixes), len(prefixes) + _SPARE_KEYS)
+
+        rows, irregular_ids = dict[str, list[Any]](), set[str]()
+        for row in self.writes:
+            checkpoint_id = row.key[len(all_writes) :].partition("/")[0]
+            if checkpoint_id not in next_commits:
+                continue
+            is_stop = is_error_or_interrupt(row.key)
+            if is_stop or row.commit_ts > next_commits[checkpoint_id]:
+                irregular_ids.add(checkpoint_id)
+            if not is_stop:
+                rows.setdefault(checkpoint_id, []).append(row)
+        return rows, irregular_ids
+
+    async def _scan_writes(self, first: str, last: str, limit: int) -> None:
+        """List the keys of the pending writes, from those with one prefix to those with another."""
+        graph, rows, after = self._graph, list[Any](), first
+        while after < last or after.startswith(last):
+            scan = Scan(graph.thread, graph.all_writes, limit, after=after)
+            # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
+            target = Get(graph.thread, self._target.key)
+            page, present = await read_changed(
+                self._client, [(scan, NO_VALUES), (target, ALL_VALUES)]
+            )
+            check_not_deleted(graph, present)
+            rows += page
+            if len(page) < limit:
+                break
+            after, limit = page[-1].key, 2 * limit
+        self.writes = rows
+
+    async def _read_writes(
+        self, rows: Mapping[str, list[Any]], checkpoint_ids: set[str]
+    ) -> dict[str, list[StoredWrite]]:
+        wanted = [row for each in checkpoint_ids for row in rows.get(each, ())]
+        self.used |= {row.key: row for row in await self._read(wanted)}
+        return {
+            each: sorted_writes([self.used[row.key] for row in rows.get(each, ())])
+            for each in checkpoint_ids
+        }
+
+    async def _read(self, rows: list[Any]) -> list[Any]:
+        complete = await read_omitted(self._client, self._graph.thread, rows)
+        if complete is None:
+            raise CannotSkipError
+        return complete
+
+
+def _version(record: Any, channel: str) -> Any:
+    """Return a channel's version, or None if it was never written."""
+    if WHOLE_CHECKPOINT in record.value["values"] or "channel_versions" not in record.value:
+        raise CannotSkipError
+    return record.value["channel_versions"].get(channel)
