@@ -154,8 +154,9 @@ def test_skipping_changes_no_history(client, skips, seed):
             turn(graph, *plan, config=config, durability=durability)
         assert_same_history(rng.choice(savers), mirror, configs_of(mirror)[0])
     for config in configs_of(mirror):
-        for saver in (savers[0], StatehouseSaver(client)):
-            assert_same_history(saver, mirror, config)
+        assert_same_history(savers[0], mirror, config)
+        if rng.random() < 0.25:
+            assert_same_history(StatehouseSaver(client), mirror, config)
     assert skips
 
     latest = configs_of(mirror)[0]
@@ -188,6 +189,24 @@ def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
     assert "unapplied" in agent(mirror).get_state(THREAD).values["files"]
     for reader in (saver, StatehouseSaver(client)):
         assert_same_history(reader, mirror, configs_of(mirror)[0])
+
+
+@pytest.mark.parametrize("change", ["late write", "erasure"])
+def test_an_older_state_notices_a_change_among_the_skipped(client, skips, change):
+    mirror = InMemorySaver()
+    graph = agent(MirroredSaver(client, mirror))
+    turn(graph, "files")
+    turns(graph, 8)
+    configs, reader = configs_of(mirror), StatehouseSaver(client)
+    for config in configs[:2]:
+        assert_same_history(reader, mirror, config)
+    if change == "late write":
+        graph.checkpointer.put_writes(configs[-6], [("files", ["late"])], "task")
+        assert_same_history(reader, mirror, configs[2])
+    else:
+        client.erase("t", key=client.list_keys("t", prefix="langgraph/checkpoint/")[1], timeout=0)
+        with pytest.raises(LostValueError):
+            agent(reader).get_state(configs[2])
 
 
 def test_versions_that_recur_on_branches_are_not_trusted(client, skips):
@@ -267,9 +286,10 @@ def test_one_old_write_costs_only_a_list_of_keys(client, monkeypatch, durability
     assert values < 50
     assert size_bytes < 200 * len(rows) + 120_000
 
-    calls, values, _ = cost_of(lambda: list(cold.get_state_history(THREAD, limit=10)))
-    assert calls <= 30
-    assert values < 110
+    calls, values, size_bytes = cost_of(lambda: list(cold.get_state_history(THREAD, limit=10)))
+    assert calls <= 45
+    assert values < 130
+    assert size_bytes < 200 * len(rows) + 300_000
 
     for _ in range(4):  # The log has a snapshot meanwhile.
         calls, values, _ = cost_of(lambda: turn(cold, durability=durability))

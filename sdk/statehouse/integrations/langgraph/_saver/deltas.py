@@ -109,7 +109,9 @@ async def _load(
     codec.check_readable(target.value)
     state = cache.get(graph)
     current = NO_ROWS if state is None else state.rows
-    skipper = Skipper(client, codec, graph, target, ahead.listing)
+    # A turn has listed the skipped keys too, which takes fewer calls than checking a result.
+    previous = cached.skipped if cached and is_older else None
+    skipper = Skipper(client, codec, graph, target, ahead.listing, previous)
     find = partial(_find, client, codec, graph, target, names, ahead, current, skipper)
     found = None
     if rare := rarely_written(target, codec.metadata(target.value["metadata"]), names):
@@ -157,7 +159,7 @@ async def _prefetch(
     """List the keys that a load probably needs, in one read.
 
     A turn needs those of the previous load, and the new ones. A page of history goes backwards, so
-    for the checkpoint with `older_key` as many keys are listed from there towards the root.
+    for the checkpoint with `older_key` as many keys as it walked are listed from there backwards.
     """
     thread, writes_before = graph.thread, None
     if older_key:
@@ -169,7 +171,7 @@ async def _prefetch(
             Scan(thread, graph.all_writes, write_limit, True, after=writes_before),
         )
     else:
-        limit = max(len(cached.rows), cached.record_count, cached.write_count) + _NEW_ROWS_MAX
+        limit = max(len(cached.rows), cached.key_count) + _NEW_ROWS_MAX
         scans = (
             Scan(thread, graph.checkpoints, limit, after=cached.records_after),
             Scan(thread, graph.all_writes, limit, after=cached.writes_after),
@@ -347,7 +349,7 @@ def _to_cache(
     rows = chain(
         [row for row in listing.records.values() if row.key >= walked_from and has_value(row)],
         [row for row in listing.writes if row.key > walked_writes_from and has_value(row)],
-        skipper.used.values(),
+        (skipper.result.rows if skipper.result else skipper.used).values(),
         records,
         write_rows,
         found.seed_chunks.values(),
@@ -361,8 +363,10 @@ def _to_cache(
         checkpoint_key=target.key,
         records_after=records_after,
         writes_after=writes_after,
-        record_count=len([key for key in record_keys if records_after < key <= target.key]),
-        write_count=len([key for key in write_keys if writes_after < key < own_writes]),
+        record_count=len([key for key in record_keys if walked_from <= key <= target.key]),
+        write_count=len([key for key in write_keys if walked_writes_from < key < own_writes]),
+        key_count=max(len(record_keys), len(write_keys)),
+        skipped=skipper.result,
         seed_chunks=tuple(found.seed_chunks),
         rows=cached_rows.by_key(rows),
         messages=messages,

@@ -23,8 +23,9 @@ from collections.abc import Hashable, Iterable, Mapping
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-from statehouse import AsyncStatehouse, Get, Scan
+from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse._bridge import ALL_VALUES, NO_VALUES, read_changed
+from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format.layout import (
     RESTORED_SEEDS,
     WHOLE_CHECKPOINT,
@@ -33,7 +34,14 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_counters,
     steps_since_snapshot,
 )
-from statehouse.integrations.langgraph._saver.cached_rows import Listing, has_value, read_omitted
+from statehouse.integrations.langgraph._saver.cached_rows import (
+    Listing,
+    Rows,
+    by_key,
+    has_value,
+    read_new,
+    read_omitted,
+)
 from statehouse.integrations.langgraph._saver.reader import check_not_deleted, sorted_writes
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.versions import is_unique
@@ -62,6 +70,29 @@ class ChannelHistory(NamedTuple):
     """The commits that were found to have stored the seed again."""
     writes: list[StoredWrite]
     """Oldest first."""
+
+
+class Skipped(NamedTuple):
+    """What one load found by skipping. The earlier states of a page of history can reuse it."""
+
+    start_key: str
+    histories: dict[tuple[str, Hashable], ChannelHistory]
+    """By channel, and its mark in the record that the skipping started from."""
+    rows: Rows
+    """The rows that they were built from."""
+    listed_at: int
+    """A commit_ts up to which every pending write was considered."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that it holds besides its rows."""
+        return sum(
+            len(write.value.data) for each in self.histories.values() for write in each.writes
+        )
+
+    def covers(self, start: Any, marks: Iterable[tuple[str, Hashable]]) -> bool:
+        """Return whether skipping from another record would have found the same."""
+        return start.key <= self.start_key and all(mark in self.histories for mark in marks)
 
 
 class _Path(NamedTuple):
@@ -95,28 +126,70 @@ class Skipper:
         writes: The pending writes that are listed.
         used: The rows whose values were needed, by key. The next load will need them again.
         oldest: The earliest record that a walk has reached.
+        result: What was found, once `histories` has returned.
     """
 
     def __init__(
-        self, client: AsyncStatehouse, codec: Codec, graph: GraphKeys, target: Any, listing: Listing
+        self,
+        client: AsyncStatehouse,
+        codec: Codec,
+        graph: GraphKeys,
+        target: Any,
+        listing: Listing,
+        previous: Skipped | None,
     ) -> None:
+        """`previous` is the result of a later checkpoint's load, which may still hold."""
+        self._previous = previous
         self._client = client
         self._codec = codec
         self._graph = graph
         self._target = target
         self._marks: dict[tuple[str, str], Hashable] = {}
+        self._known: dict[str, Any] = {}
+        """Those of `records` that have a value."""
         self._listing = listing
         self._records_after = listing.records_after
         self.records = dict(listing.records)
         self.writes = listing.writes
         self.used: dict[str, Any] = {}
         self.oldest = target
+        self.result: Skipped | None = None
 
     async def histories(self, start: Any, channels: Iterable[str]) -> dict[str, ChannelHistory]:
         """Return what the ancestors of `start` have of each channel. Raises CannotSkipError."""
+        marks = [(name, self._mark(start, name)) for name in channels]
+        result = self._previous
+        if not (result and result.covers(start, marks) and await self._is_current(result)):
+            found = await self._find(start, [name for name, _ in marks])
+            # Each of these commits had happened when the pending writes were listed.
+            listed_at = max([row.commit_ts for row in self.writes], default=0)
+            if isinstance(self._target, StateResult):
+                listed_at = max(listed_at, self._target.served_at)
+            self.used = by_key(self.used.values())
+            histories = {(name, mark): found[name] for name, mark in marks}
+            result = Skipped(start.key, histories, self.used, listed_at)
+        self.result = result
+        return {name: result.histories[name, mark] for name, mark in marks}
+
+    async def _is_current(self, skipped: Skipped) -> bool:
+        """Return whether its rows are unchanged, and no pending write was stored since."""
+        thread = self._graph.thread
+        newest = await self._client.tooling.recent_keys(
+            thread, self._graph.all_writes, limit=1, preview_bytes=0
+        )
+        if newest and newest[0].commit_ts > skipped.listed_at:
+            return False
+        for keys in batches(skipped.rows, len):
+            rows = await read_new(self._client, skipped.rows, [Get(thread, key) for key in keys])
+            if any(row is not skipped.rows[key] for key, row in zip(keys, rows, strict=True)):
+                return False
+        return True
+
+    async def _find(self, start: Any, channels: list[str]) -> dict[str, ChannelHistory]:
         if start.key not in self.records:
             self.records, self._records_after = {}, start.key
         self.records[start.key] = start
+        self._known = {key: row for key, row in self.records.items() if has_value(row)}
 
         paths = {name: await self._walk(start, name) for name in channels}
         self.oldest = min((path.last for path in paths.values()), key=lambda record: record.key)
@@ -154,8 +227,8 @@ class Skipper:
             parent_key = self._graph.checkpoint(record.value["parent"])
             if parent_key >= record.key:
                 raise CannotSkipError
-            parent = self.records.get(parent_key)
-            if parent is None or not has_value(parent):
+            parent = self._known.get(parent_key)
+            if parent is None:
                 await self._search(record, parent_key, channel)
                 earliest = self._earliest_by_mark(channel)
                 continue
@@ -165,8 +238,7 @@ class Skipper:
 
     def _earliest_by_mark(self, channel: str) -> dict[Hashable, Any]:
         """Return the earliest record with each mark, among those whose values are known."""
-        known = [record for record in self.records.values() if has_value(record)]
-        known.sort(key=lambda record: record.key, reverse=True)
+        known = [self._known[key] for key in sorted(self._known, reverse=True)]
         return {self._mark(record, channel): record for record in known}
 
     def _mark(self, record: Any, channel: str) -> Hashable:
@@ -204,12 +276,12 @@ class Skipper:
         unread = {parent_key, keys[0], *self._probes(keys, channel, snapshot_step)}
         while unread:
             for row in await self._read([self.records[key] for key in unread]):
-                self.records[row.key] = row
+                self.records[row.key] = self._known[row.key] = row
             unread = self._probes(keys, channel, snapshot_step)
 
     def _probes(self, keys: list[str], channel: str, snapshot_step: int | None) -> set[str]:
         """Choose records in the gaps between known ones where the mark may change."""
-        known = [index for index, key in enumerate(keys) if has_value(self.records[key])]
+        known = [bisect_left(keys, key) for key in sorted(self._known) if key <= keys[-1]]
         gaps = []
         for low, high in pairwise([-1, *known]):
             if high == low + 1:
