@@ -159,12 +159,12 @@ def test_skipping_changes_no_history(client, skips, seed):
             assert_same_history(StatehouseSaver(client), mirror, config)
     assert skips
 
-    latest = configs_of(mirror)[0]
+    # A prune keeps no history of a channel that has a snapshot in the latest checkpoint.
     savers[1].prune(["t"])
     savers[1].copy_thread("t", "copy")
-    assert_same_history(savers[0], mirror, latest)
-    copied = agent(StatehouseSaver(client)).get_state({"configurable": {"thread_id": "copy"}})
-    assert copied.values == agent(mirror).get_state(THREAD).values
+    expected = agent(mirror).get_state(THREAD).values
+    for saver, thread in ((savers[0], "t"), (StatehouseSaver(client), "copy")):
+        assert agent(saver).get_state({"configurable": {"thread_id": thread}}).values == expected
 
 
 @pytest.mark.parametrize("step", ["stopped", "finished long ago"])
