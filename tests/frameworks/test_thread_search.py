@@ -210,6 +210,7 @@ def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
         saver.copy_thread("t", "copy")
         run(saver, "copy")
         saver.delete_thread("t")
+        saver.delete_thread("copy")
     assert "secret" not in str([event.to_dict() for event in client.replay()])
     assert ids(client, metadata={"user_id": "ada"}) == (["t"] if deletion == "prune" else [])
     assert client.get("t", "own key") == 1
