@@ -12,7 +12,7 @@ from statehouse.conversations import find_threads
 from statehouse.forgetting import ForgetIncompleteError, forget
 from statehouse.forgetting._customer import erasing
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import AsyncStatehouse, Statehouse, ThreadDeletedError, UnavailableError
 from tests.frameworks.forget_support import EMAIL, history_of, recipe
@@ -66,6 +66,21 @@ def test_the_thread_is_erased_and_the_other_keys_are_proposed(client):
     assert client.list_agents() == ["backup", "bank"]
     assert client.get("bank", "balance") == client.get("bank", "balance", at=written_at) == 1000
     assert client.get("backup", "balance") == 1000
+
+
+@pytest.mark.extended
+def test_memories_with_the_key_prefix_of_a_thread_are_not_taken_for_one(client):
+    store = StatehouseStore(client)
+    for user in ("ada", "langgraph"):
+        store.put(("memories", user), "note", {"text": user})
+
+    memories = [("memories", "langgraph")]
+    for _ in range(2):
+        report = forget(
+            client, metadata={"user_id": "langgraph"}, memories=memories, reason="asked"
+        )
+        assert names(report.erased) == ["memories/langgraph"]
+    assert [item.value for item in store.search(("memories",))] == [{"text": "ada"}]
 
 
 @pytest.mark.extended

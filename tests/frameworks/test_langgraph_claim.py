@@ -137,6 +137,11 @@ def agent_with_only_attributes(_saver, client):
     client.set_attributes("t", {"kind": "order"})
 
 
+def agent_with_only_a_lock(_saver, client):
+    with client.lease("t", "leader"):
+        pass
+
+
 def her_agent_that_is_no_thread(_saver, client):
     client.put("t", "address", "Storgata 1")
     client.set_attributes("t", {"user_id": "ada"})
@@ -161,6 +166,7 @@ def her_thread_of_another_framework(_saver, client):
         emptied_agent,
         removed_agent,
         agent_with_only_attributes,
+        agent_with_only_a_lock,
         her_agent_that_is_no_thread,
         her_thread_of_another_framework,
     ],
@@ -198,6 +204,12 @@ def forgotten_thread(saver, client):
     forgetting.forget(client, metadata={"user_id": "bob"}, reason="asked")
 
 
+def forgotten_thread_with_an_effect(saver, client):
+    say(saver, "ada")
+    client.effect("t", "run", "pay", lambda: 10)
+    forgetting.forget(client, metadata={"user_id": "ada"}, erase=["own-keys"], reason="asked")
+
+
 def thread_that_was_erased_on_delete(saver, client):
     say(saver, "bob")
     StatehouseSaver(client, erase_on_delete=True).delete_thread("t")
@@ -219,6 +231,7 @@ def interrupt_that_overtook_the_first_checkpoint(saver, _client):
         her_thread_with_other_keys,
         her_deleted_thread,
         forgotten_thread,
+        forgotten_thread_with_an_effect,
         thread_that_was_erased_on_delete,
         interrupt_that_overtook_the_first_checkpoint,
     ],

@@ -232,23 +232,21 @@ def parse_acceptances(texts: Iterable[str]) -> dict[str, int]:
 class Address:
     """What one erasure covers: a whole agent, one of its keys, or its keys with a prefix.
 
-    The prefix of a LangGraph thread's keys also stands for the agent's attributes, which hold that
-    thread's metadata.
+    Attributes:
+        is_thread_only: Whether it covers a LangGraph thread and the agent's attributes, which hold
+            that thread's metadata, but not the agent's other keys. The prefix cannot tell, because
+            the memory namespace `memories/langgraph` has the same one.
     """
 
     agent_id: str
     key: str = field(default="", kw_only=True)
     prefix: str = field(default="", kw_only=True)
+    is_thread_only: bool = field(default=False, kw_only=True)
 
     @property
     def is_whole_agent(self) -> bool:
         """Whether it covers all keys of its agent."""
         return not self.key and not self.prefix
-
-    @property
-    def is_thread_only(self) -> bool:
-        """Whether it covers a LangGraph thread, but not the other keys of its agent."""
-        return self.prefix == THREAD_KEYS
 
     @property
     def covers_thread(self) -> bool:
@@ -386,7 +384,7 @@ class Item:
 
 def only_thread_in(agent_id: str) -> Address:
     """Return the address of a LangGraph thread without the other keys of its agent."""
-    return Address(agent_id, prefix=THREAD_KEYS)
+    return Address(agent_id, prefix=THREAD_KEYS, is_thread_only=True)
 
 
 def own_keys_in(agent_id: str, *, why: str = "") -> Item:

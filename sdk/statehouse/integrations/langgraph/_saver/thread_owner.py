@@ -16,12 +16,13 @@ from statehouse.conversations._decoding.tagging import (
     attribute_value,
     user_attributes,
 )
-from statehouse.conversations._threads.generations import replay_generations
+from statehouse.conversations._threads.generations import ends_generation, replay_generations
 from statehouse.integrations._base.fence import thread_deleted
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.integrations.langgraph._format.user_field import user_id_of
 from statehouse.integrations.langgraph._saver.tagging import NAME
 from statehouse.models import ABSENT
+from statehouse.models.events import LeaseChange, Operation
 
 Attributes = Mapping[str, Sequence[str]]
 
@@ -69,13 +70,13 @@ async def _check(client: AsyncStatehouse, agent_id: str, user_id: str) -> bool:
         _require_owner(agent_id, await client.get_attributes(agent_id), user_id)
         return True
 
-    has_had_data = await _has_had_data(client, agent_id)
+    has_been_used = await _has_been_used(client, agent_id)
     names = [FRAMEWORK, *user_attributes({})]
     histories = await client.tooling.attribute_history(agent_id=agent_id, names=names)
     past = histories[0].values if histories else {}
     has_had_attributes = bool(histories and histories[0].last)
     has_foreign_attributes = has_had_attributes and not _is_langgraph(past)
-    if has_had_data or has_foreign_attributes or _users_in(past):
+    if has_been_used or has_foreign_attributes or _users_in(past):
         _require_owner(agent_id, past, user_id)
     return False
 
@@ -103,24 +104,42 @@ def _is_langgraph(attributes: Attributes) -> bool:
     return list(attributes.get(FRAMEWORK, ())) == [NAME]
 
 
-async def _has_had_data(client: AsyncStatehouse, agent_id: str) -> bool:
-    """Return whether an agent without checkpoints has other data, now or in its readable history.
+async def _has_been_used(client: AsyncStatehouse, agent_id: str) -> bool:
+    """Return whether an agent without checkpoints has other data or leases, now or in its history.
 
-    The history matters because an application's agent, such as a queue, may be empty for a moment.
+    The history matters because an application's queue may be empty for a moment, or its lock free.
+    A thread in the agent of that lock would block it, and forgetting the thread would revoke it.
+    Claims do not count, since a thread has one before it has anything else.
     """
     first = await client.list_keys(agent_id, limit=1)
     last = await client.list_keys(agent_id, limit=1, reverse=True) if first else []
     if any(_is_data(key) for key in first + last):
         return True
+    if any(lease.name for lease in await client.leases.list(agent_id)):
+        return True
+
+    has_had_lease = False
     with suppress(NotFoundError):
         async with aclosing(replay_generations(client, agent_id, preview_bytes=0)) as events:
             async for event in events:
-                for operation in event.operations:
-                    wrote_a_value = not operation.system_change and not operation.deleted
-                    has_lost_its_value = operation.erased or operation.trimmed
-                    if wrote_a_value and not has_lost_its_value and _is_data(operation.key):
-                        return True
-    return False
+                if any(map(_wrote_readable_data, event.operations)):
+                    return True
+                if ends_generation(event):
+                    has_had_lease = False  # An erased thread's leases stay in its history.
+                elif any(map(_is_named_lease, event.operations)):
+                    has_had_lease = True
+    return has_had_lease
+
+
+def _wrote_readable_data(operation: Operation) -> bool:
+    wrote_a_value = not operation.system_change and not operation.deleted
+    has_lost_its_value = operation.erased or operation.trimmed
+    return wrote_a_value and not has_lost_its_value and _is_data(operation.key)
+
+
+def _is_named_lease(operation: Operation) -> bool:
+    change = operation.system_change
+    return isinstance(change, LeaseChange) and bool(change.name)
 
 
 def _is_data(key: str) -> bool:
