@@ -51,7 +51,7 @@ _FLAG_FROM_END: Final = len(b"0}\n")
 _SPARE_LINES_MAX: Final = 1000
 """A file is compacted if that saves more lines than this, which a follower adds in 17 hours."""
 _JOINED_ERASURES_MAX: Final = 1000
-"""A line with this many is not extended, so that reading one takes little memory."""
+"""No export is joined to a line with this many erasures, so reading a line takes little memory."""
 
 Warn = Callable[[str], None]
 
@@ -139,9 +139,10 @@ def check(log: Path, warn: Warn) -> Summary:
 def compact(log: Path, export_latest: Callable[[], ErasureExport], warn: Warn) -> None:
     """Replace a file with a shorter one. If that cannot be written, warn and keep the file.
 
-    A writer of 0.12.0 that is waiting for the lock will append to the file that was replaced. It
-    got its export before the replacement, so one from after it has the same erasures. Until that
-    is in the log, the old file stays beside it under another name, for `read` and `check`.
+    A writer of 0.12.0 that is waiting for the lock will append to the old file, where its export
+    would be lost. But it fetched that export before the replacement, so an export fetched after
+    the replacement includes its erasures, and one is appended to the new file. In case of a crash
+    before that, the old file is kept as `LOG.replaced`, which `read` and `check` also use.
 
     Args:
         log: The file.
@@ -239,7 +240,7 @@ def _ranges_of(exports: Iterable[ErasureExport]) -> list[ErasureExport]:
 
 
 def _joined(exports: Iterable[ErasureExport]) -> Iterator[ErasureExport]:
-    """Join each export to the previous one of its cluster if it begins in that. Gaps remain."""
+    """Join consecutive exports of a cluster whose ranges touch or overlap. Gaps remain."""
     growing: dict[str, ErasureExport] = {}
     for export in exports:
         last = growing.get(export.cluster_id)
@@ -478,6 +479,7 @@ def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
         previous = ""
         for export in _joined(checked_exports()):
             if previous:
+                # Mark the line before as continued.
                 new.seek(-_FLAG_FROM_END, os.SEEK_END)
                 new.write(b"1}\n")
             text = encode(export, previous)
@@ -488,7 +490,8 @@ def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
             # They get no checksum now, because that would vouch for what nothing has checked.
             if not _is_superseded(export, ranges):
                 new.write(b"%b%b}\n" % (_LINE_START, _fields_of(export)))
-        _write_durably(new, b"")
+        new.flush()
+        sync(new.fileno())
 
 
 def _replaced_path(log: Path) -> Path:

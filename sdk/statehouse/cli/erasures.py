@@ -67,7 +67,7 @@ def _export(settings: Settings, log: Log, *, incremental: bool) -> int:
         export = settings.client.cluster.export_erasures()
         _write(log, export)
     if log is not None:
-        _show(settings, log, export)
+        _show(settings, log, export, is_unchecked=incremental and isinstance(log, Path))
     return export.through
 
 
@@ -87,9 +87,10 @@ def _update_file(settings: Settings, log: Path, *, incremental: bool) -> Erasure
 
 
 def _export_missing(settings: Settings, ranges: list[ErasureExport]) -> ErasureExport:
-    """Export the erasures from the first commit on that the ranges do not cover."""
+    """Export the erasures after the first gap in a file's ranges, or else after their end."""
     if ranges:
-        # Only an export tells which cluster this is. Usually it is the one that was restored last.
+        # Only an export tells which cluster the client reaches. Guess the one that was restored
+        # last. If that is wrong, export everything.
         cluster_id = max(ranges, key=lambda export: export.epoch).cluster_id
         after = erasure_log.covered_through(ranges, cluster_id, 0)
         if export := _export_after(settings, cluster_id, after):
@@ -164,8 +165,12 @@ def _write(log: Log, export: ErasureExport) -> None:
         erasure_log.append(log, export, _warn)
 
 
-def _show(settings: Settings, log: Path | ObjectPath, export: ErasureExport) -> None:
+def _show(
+    settings: Settings, log: Path | ObjectPath, export: ErasureExport, *, is_unchecked: bool = False
+) -> None:
     count = len(export.erasures)
+    # A file whose earlier lines were not read may be damaged, or have a gap.
+    state = "ends at" if is_unchecked else "is complete up to"
     document = {
         "log": str(log),
         "cluster_id": export.cluster_id,
@@ -174,7 +179,7 @@ def _show(settings: Settings, log: Path | ObjectPath, export: ErasureExport) -> 
     }
     settings.show(
         document,
-        f"exported {count} erasure(s); {log} is complete up to commit {export.through} of cluster "
+        f"exported {count} erasure(s); {log} {state} commit {export.through} of cluster "
         f"{export.cluster_id}",
     )
     sys.stdout.flush()

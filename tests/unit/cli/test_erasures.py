@@ -165,8 +165,9 @@ def test_an_incremental_run_reads_one_line_and_exports_only_new_erasures(
     log.write_text(log.read_text().replace("damaged", "dbmaged"))
     exported.clear()
     new = erase(client, "new")
-    assert ctl("erasures", "--incremental", log).code == 0
-    assert exported == [new]
+    result = ctl("erasures", "--incremental", log)
+    assert (result.code, exported) == (0, [new])
+    assert f"{log} ends at commit" in result.out, "it must not call a damaged file complete"
     assert "line 1: it does not match its checksum" in ctl("erasures", log).err
 
 

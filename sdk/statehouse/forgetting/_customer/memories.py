@@ -140,13 +140,15 @@ async def named_after(client: AsyncStatehouse, customer_ids: Collection[str]) ->
 
     They may be empty by now, because names are never erased.
     """
+    if not customer_ids:
+        return []
     addresses = set()
     for names in batched(customer_ids, SEARCH_TEXTS_MAX):
         for version in await client.tooling.find_memories(names=names):
             address = _address_named_after(version, customer_ids)
             if address is not None:
                 addresses.add(address)
-    for removed in (False, True) if customer_ids else ():
+    for removed in (False, True):
         async for app in _adk_apps(client, removed=removed):
             for customer_id in customer_ids:
                 agent_id = adk_user_agent(app, customer_id)
