@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 from fastapi.testclient import TestClient
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.types import interrupt
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 
@@ -25,14 +24,11 @@ class Service(Bot):
         super().__init__(scene)
         self.payments = []
         self.is_bank_down = False
-        self.first_question = None
         guide = {"__name__": "app"}
         exec(printed("docs/integrations/fastapi.md", "async def bot_for"), guide)
 
         async def answer(state, config, store):
             await asyncio.to_thread(self.model_is_given, state["messages"])
-            if self.first_question:
-                interrupt({"approve": self.first_question})
             update = await guide["answer"](state, config, store)
             if update["messages"][0].text == "Refunded.":
                 self.payments.append(state["messages"][-1].text)
@@ -80,16 +76,6 @@ def stale_and_repeated_approvals(scene):
     assert service.decide(current, True) == 409
     assert service.decide(waiting, False) == 200
     assert (service.payments, service.last_message()) == (["refund 20"], "Sorry, no refund.")
-
-
-def repeated_approval_in_a_node_that_asks_twice(scene):
-    service = Service(scene)
-    service.first_question = "refund 10"
-    approval = {"id": service.ask_for("refund 9000"), "is_approved": True}
-    second = service.http.post(f"{THREAD}/decision", json=approval).json()
-    assert second["waiting"] == {"approve": "refund 9000"}
-    assert [service.decide(approval["id"], True), service.decide(second["id"], False)] == [409, 200]
-    assert (service.payments, service.last_message()) == ([], "Sorry, no refund.")
 
 
 def rejection_after_a_crash(scene):

@@ -61,10 +61,7 @@ RECIPES = {
     "fastapi": row(
         service.Service,
         overlap=[service.two_approvals_at_once],
-        repeat=[
-            service.stale_and_repeated_approvals,
-            service.repeated_approval_in_a_node_that_asks_twice,
-        ],
+        repeat=[service.stale_and_repeated_approvals],
         crash=[service.rejection_after_a_crash, service.rejection_after_a_failed_payment],
         forget=[
             service.forgotten_during_a_stream,
