@@ -240,7 +240,7 @@ def _memory_mib(systems: Mapping[str, System]) -> Samples:
 
 
 def _worker_memory(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
-    young, old = (3, 20) if run.quick else (30, 1500)
+    young, old = (3, 20) if run.quick else (30, 3000)
     with _started(run, releases, postgres) as systems:
         _call_all(systems, "connect", "default", True)
         _call_all(systems, "add_customers", 0, young)

@@ -1,6 +1,7 @@
 """The `erasures` command: copies the cluster's erasures to the log that a restore repeats."""
 
 import math
+import os
 import sys
 import time
 from functools import partial
@@ -110,6 +111,7 @@ def _export_after(settings: Settings, cluster_id: str, after: int) -> ErasureExp
 def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
     written_at_s, last_error = time.monotonic(), ""
     check_at_s = written_at_s + _CHECK_INTERVAL_S
+    had_name = _has_name(log)
     report_error = _report(settings, last_error="")
     while True:
         time.sleep(_POLL_S)
@@ -119,6 +121,13 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
                 if isinstance(log, Path) and not log.exists():
                     check_at_s = -math.inf  # It was moved away, so the new file lacks the past.
                 _write(log, export)
+                if had_name and not _has_name(log):
+                    raise BackupError(
+                        "the file that this command writes to was replaced or deleted, so the"
+                        f" erasures after commit {after} are not in the log. Start it again. Pass"
+                        " the log's path instead of using >>, and in a container, mount its"
+                        " directory"
+                    )
                 if log is not None and (export.erasures or last_error):
                     _show(settings, log, export)
                 after, written_at_s, last_error = export.through, time.monotonic(), ""
@@ -130,6 +139,21 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
             if str(error) != last_error:
                 last_error = str(error)
                 output.note(f"erasures after commit {after} are not exported, retrying: {error}")
+
+
+def _has_name(log: Log) -> bool:
+    """Whether the file that a follower writes to is still in a directory.
+
+    A compaction replaces the file, but redirected output or a mount of that one file keeps the old
+    one. Nothing that is written there can be found again.
+    """
+    if isinstance(log, ObjectPath):
+        return True
+    try:
+        status = os.fstat(sys.stdout.fileno()) if log is None else log.stat()
+    except OSError:  # The output is not a file, or the next write creates the log again.
+        return True
+    return status.st_nlink > 0
 
 
 def _check_while_following(settings: Settings, log: Path) -> None:

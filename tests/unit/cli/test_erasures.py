@@ -141,6 +141,27 @@ def test_follower_goes_on_if_it_cannot_report(ctl, client, fail, tmp_path, monke
     assert logged_commits(log)[-1:] == commits
 
 
+@pytest.mark.linux
+def test_a_redirected_follower_stops_once_its_file_was_replaced(server, client, tmp_path):
+    log = tmp_path / "log"
+    command = [sys.executable, "-m", "statehouse.cli", "--url", server.url, "erasures", "--follow"]
+    with (
+        log.open("ab") as file,
+        subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE, text=True) as follower,
+    ):
+        try:
+            # The second erasure is made after the first export, so only following can write it.
+            for agent in ("first", "second"):
+                erase(client, f"{agent} of {tmp_path.name}")
+                eventually(lambda agent=agent: f"{agent} of {tmp_path.name}" in log.read_text())
+            log.unlink()
+            erase(client, "third")
+            assert "was replaced or deleted" in follower.communicate(timeout=60)[1]
+            assert follower.returncode == 1
+        finally:
+            follower.kill()
+
+
 @pytest.fixture
 def exported(client, monkeypatch):
     """The commits of the erasures that the cluster has sent."""
