@@ -134,7 +134,7 @@ def test_skipping_changes_no_history(client, skips, seed):
     rng, mirror = random.Random(seed), InMemorySaver()
     savers, frequency = [MirroredSaver(client, mirror) for _ in range(2)], rng.choice([2, 3, 50])
     durabilities = rng.choice([["sync"], ["async"], ["exit"], ["sync", "async", "exit"]])
-    turn(agent(savers[0], frequency), "files")
+    turn(agent(savers[0], frequency), "files", "notes")
     for _ in range(30):
         graph, config = agent(rng.choice(savers), frequency), THREAD
         if rng.random() < 0.2:
@@ -173,7 +173,7 @@ def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
     mirror = InMemorySaver()
     saver = MirroredSaver(client, mirror)
     graph = agent(saver)
-    turn(graph, "files")
+    turn(graph, "files", "notes")
     turns(graph, 2)
     config = configs_of(mirror)[0]
     if step == "stopped":
@@ -195,11 +195,13 @@ def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
 def test_an_older_state_notices_a_change_among_the_skipped(client, skips, change):
     mirror = InMemorySaver()
     graph = agent(MirroredSaver(client, mirror))
-    turn(graph, "files")
+    turn(graph, "files", "notes")
     turns(graph, 8)
     configs, reader = configs_of(mirror), StatehouseSaver(client)
+    skips.clear()
     for config in configs[:2]:
         assert_same_history(reader, mirror, config)
+    assert len(skips) == 2
     if change == "late write":
         graph.checkpointer.put_writes(configs[-6], [("files", ["late"])], "task")
         assert_same_history(reader, mirror, configs[2])
