@@ -39,12 +39,11 @@ class Script:
     """Is in everything that the run produces."""
     ending: str | None
     """How it stops before its end: "fail" or "cancel"."""
-    ends_at: int
-    """The number of the node at which it does so."""
+    ends_at: str
+    """The node at which it does so. Counting nodes instead would depend on a saver's speed."""
     settle: Callable[[], Awaitable[None]]
     """Waits until the rest of the run has nothing more to store."""
-    nodes: int = 0
-    effects: list[str] = field(default_factory=list)
+    effects: list[tuple[str, str]] = field(default_factory=list)
     is_hanging: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -69,14 +68,13 @@ async def work(name, log, questions):
     """Ask, perhaps fail or hang, and then have a side effect."""
     script = SCRIPT.get()
     answers = [interrupt(f"{name}?{number} {script.marker}") for number in range(questions)]
-    script.nodes += 1
-    if script.ending and script.nodes == script.ends_at:
+    if name == script.ends_at:
         await script.settle()
         if script.ending == "fail":
             raise NodeError(script.marker)
         script.is_hanging.set()
         await asyncio.Event().wait()
-    script.effects.append(repr((name, answers, plain(log))))
+    script.effects.append((name, repr((answers, plain(log)))))
     return f"{name}{answers} {script.marker}"
 
 
@@ -107,6 +105,8 @@ class RandomGraph:
             for number, stage in enumerate(self.stages):
                 if stage == "parallel":
                     jobs = [job(f"n{number}a", log, 0), job(f"n{number}b", log, 1)]
+                    # If the first one stops the run, asyncio would report the other's interrupt.
+                    jobs[1].add_done_callback(lambda done: done.cancelled() or done.exception())
                 else:
                     # One kind of stage asks in the entrypoint itself.
                     call = work if stage == "subgraph with memory" else job

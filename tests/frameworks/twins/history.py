@@ -92,7 +92,7 @@ class History:
 
     async def _roll_back_while_running(self):
         """The Agent Server calls before the run has stopped, and again afterwards."""
-        run = replace(await self._random_run(self._twin), ending="cancel", ends_at=1)
+        run = await self._cut_short(await self._random_run(self._twin), self._twin, "cancel")
         self.log.append(str(run))
         roll_back = partial(self._delete, [run.id], may_refuse=False)
         await self._ours.execute(run, while_hanging=roll_back)
@@ -110,6 +110,8 @@ class History:
     async def _run(self, twin):
         """Make a random run on both threads, and return its id."""
         run = await self._random_run(twin)
+        if self._rng.random() < 0.35:
+            run = await self._cut_short(run, twin, self._rng.choice(["fail", "cancel"]))
         self.log.append(str(run))
         expected = await twin.execute(run)
         self.log.append(f"  returns {expected[0]}")
@@ -184,11 +186,9 @@ class History:
 
     async def _random_run(self, twin):
         """Choose a run that mostly fits the thread's state, such as an answer to its question."""
-        rng, states, fields = self._rng, await twin.history(), {}
-        if rng.random() < 0.35:
-            fields = {"ending": rng.choice(["fail", "cancel"]), "ends_at": rng.choice([1, 1, 2, 3])}
+        rng, states = self._rng, await twin.history()
         if not states:
-            return self._new_run("input", **fields)
+            return self._new_run("input")
         back = rng.randrange(len(states)) if rng.random() < 0.12 and not self._is_pruned else 0
         if states[back].questions:
             kinds = ["resume"] * 7 + ["resume id", "resume all", "input", "none"]
@@ -196,4 +196,10 @@ class History:
         else:
             kinds = ["none"] * 5 + ["input"] * 2 if states[back].next else ["input"] * 8
         kind = rng.choice(kinds * 2 + ([] if self._graph.is_functional else COMMANDS))
-        return self._new_run(kind, question=rng.randrange(2), back=back, **fields)
+        return self._new_run(kind, question=rng.randrange(2), back=back)
+
+    async def _cut_short(self, run, twin, ending):
+        """Let a run end at one of the nodes that it would otherwise complete, if there are any."""
+        _, effects = await (await twin.copy()).execute(run)
+        nodes = [node for node, _ in effects]
+        return replace(run, ending=ending, ends_at=self._rng.choice(nodes)) if nodes else run

@@ -13,7 +13,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from tests.frameworks.twins.graphs import SCRIPT, Script, plain
 
 _IDLE_ITERATIONS = 200
-"""Far more iterations of the event loop than LangGraph needs from one write to the next."""
+"""Far more iterations of the event loop than LangGraph needs between two calls of a saver."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Run:
     back: int = 0
     """How many checkpoints before the latest it starts."""
     ending: str | None = None
-    ends_at: int = 0
+    ends_at: str = ""
 
     @property
     def marker(self):
@@ -58,7 +58,7 @@ class View(NamedTuple):
 
 
 class WatchedSaver(StatehouseSaver):
-    """Knows its writes in progress."""
+    """Knows its calls in progress."""
 
     def __init__(self, client, **options):
         super().__init__(client, **options)
@@ -71,11 +71,20 @@ class WatchedSaver(StatehouseSaver):
     async def aput_writes(self, config, writes, task_id, task_path=""):
         return await self._watch(super().aput_writes(config, writes, task_id, task_path))
 
-    async def _watch(self, write):
+    async def aget_tuple(self, config):
+        return await self._watch(super().aget_tuple(config))
+
+    async def aget_delta_channel_history(self, **options):
+        return await self._watch(super().aget_delta_channel_history(**options))
+
+    async def aget_transcript(self, **options):
+        return await self._watch(super().aget_transcript(**options))
+
+    async def _watch(self, call):
         ended = asyncio.Event()
         self.in_progress.add(ended)
         try:
-            return await write
+            return await call
         finally:
             self.in_progress.remove(ended)
             ended.set()
