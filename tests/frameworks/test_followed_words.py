@@ -857,6 +857,25 @@ def test_a_deleted_thread_is_explained_as_it_was(statehouse, saver, capsys, brow
 
 
 @pytest.mark.parametrize("has_own_key", [False, True])
+def test_a_rollback_is_not_taken_for_the_deletion(statehouse, saver, capsys, has_own_key):
+    runs = [f"{statehouse.namespace}-{number}" for number in range(len(DINNER))]
+    for text, run_id in zip(DINNER, runs, strict=True):
+        bot(saver).invoke({"messages": [text]}, config_of() | {"metadata": {"run_id": run_id}})
+    if has_own_key:
+        statehouse.put("t", "rating", 1)
+    for run_id in reversed(runs[1:]):
+        saver.delete_for_runs([run_id])
+    before = explain(capsys, "t", "--request")
+    assert before.endswith(ALLERGY)
+    saver.delete_thread("t")
+    (deletion,) = statehouse.replay("t", last=1)
+
+    shown, _, notice = explain(capsys, "t", "--request").partition(" 't' was deleted at ")
+    assert shown == before
+    assert f"in commit {deletion.commit_ts}." in notice
+
+
+@pytest.mark.parametrize("has_own_key", [False, True])
 def test_an_erased_thread_says_so(statehouse, capsys, browser, has_own_key):
     saver = StatehouseSaver(statehouse, record_requests=True, erase_on_delete=True)
     say(bot(saver), ALLERGY)
@@ -878,10 +897,11 @@ def test_a_forgotten_or_erased_thread_says_so(statehouse, saver, capsys):
     statehouse.put("t", "rating", 1)
     saver.delete_thread("deleted")
     statehouse.erase("erased", everything=True)
-    for thread in ("t", "deleted"):
-        assert main.run(["forget", f"user_id={thread}", "--reason", "asked", "--yes"]) == 0
+    for thread, own_keys in (("t", ["--keep", "t/*"]), ("deleted", [])):
+        assert main.run(["forget", f"user_id={thread}", *own_keys, "--reason=asked", "--yes"]) == 0
     for thread in ("t", "deleted", "erased"):
-        assert "history was erased" in explain(capsys, thread, code=1)
+        for options in ([], ["--text", "peanuts"], ["--request"]):
+            assert "history was erased" in explain(capsys, thread, *options, code=1)
 
 
 # -- What cannot be read
@@ -1007,6 +1027,35 @@ def test_a_long_pipeline_shows_each_loss_and_blames_no_earlier_call(
         assert shown.count("had not come up yet") == 3
     marked = re.findall(r'class="missing">not given</span>\s*<span><b>agent(\d+)', page)
     assert marked == ["6", "7", "8", "10", "11", "12", "14", "15", "16"]
+
+
+def test_a_parallel_task_is_not_blamed_for_what_another_found(saver, follow):
+    class Report(TypedDict):
+        sections: Annotated[list, operator.add]
+
+    class Interview(Report):
+        page: str
+        notes: str
+
+    def search(state):
+        return {"notes": pages[state["page"]]}
+
+    def write(state):
+        return {"sections": [scripted().invoke("Write a section.").text]}
+
+    def conclude(state):
+        scripted().invoke(state["sections"])
+
+    pages = {"safety": "It was recalled.", "cost": "It is cheap.", "law": "Recalled too."}
+    builder = StateGraph(Report).add_node("interview", chain(Interview, search, write).compile())
+    builder.add_node(conclude).add_edge("interview", "conclude")
+    sends = [Send("interview", {"page": name}) for name in pages]
+    builder.add_conditional_edges(START, lambda _: sends)
+    # One task at a time, so that they are listed in this order.
+    builder.compile(saver).invoke({"sections": []}, config_of() | {"max_concurrency": 1})
+    calls = calls_in(follow("recalled"))
+    assert [call["given"] for call in calls] == ["no"] * 4
+    assert [call["is_too_early"] for call in calls] == [False, True, False, False]
 
 
 def test_the_first_and_the_last_of_many_removals_are_shown(saver, follow, capsys):

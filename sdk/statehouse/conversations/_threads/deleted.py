@@ -17,7 +17,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Placeholder
-from statehouse.errors import TrimmedError
+from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.models.events import ErasureChange
 from statehouse.models.state import At
 
@@ -112,14 +112,20 @@ async def _history_before(source: Source, deleted_at: int) -> History | None:
         return "erased" if await _was_erased_since(source, deleted_at) else "trimmed"
     if page is None:
         return "erased" if await _was_erased_since(source, deleted_at) else None
-    return "erased" if is_wholly_erased(page) else "kept"
+    return "erased" if _is_wholly_erased(page) else "kept"
 
 
-def is_wholly_erased(page: Conversation) -> bool:
-    """Return whether an erasure has left nothing of a page's messages."""
+def check_not_erased(page: Conversation) -> None:
+    """Raise NotFoundError if an erasure has left nothing of a page to explain."""
+    if _is_wholly_erased(page):
+        raise NotFoundError(f"{page.agent_id!r} is a thread whose history was erased")
+
+
+def _is_wholly_erased(page: Conversation) -> bool:
+    """Return whether an erasure has left nothing of a page's messages or other state."""
     texts = [message.text for message in page.messages]
     is_erased = [isinstance(text, Placeholder) and text.reason == "erased" for text in texts]
-    return bool(texts) and all(is_erased)
+    return bool(texts) and all(is_erased) and not any(step.updates for step in page.steps)
 
 
 async def _was_erased_since(source: Source, deleted_at: int) -> bool:

@@ -16,6 +16,7 @@ from statehouse.conversations._files import FILES
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
+    THREAD_DELETED,
     AbandonedBranch,
     Conversation,
     Interrupt,
@@ -65,6 +66,7 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.integrations.langgraph._format.user_field import state_user_name
 from statehouse.models import Metadata
 from statehouse.models.events import ReplayEvent
+from statehouse.models.history import KeyVersion
 
 _OPENING_CHECKPOINTS: Final = 3
 _PREFETCH_CHECKPOINTS: Final = 200
@@ -184,13 +186,23 @@ class LangGraphDecoder(Decoder):
         return await may_have_branched(GraphReader(source, ""), since)
 
     async def keys_deleted_at(self, source: Source) -> int:
-        """Look at `NEWEST`, which is the first key that a deletion deletes."""
-        versions = source.client.history(
-            source.agent_id, NEWEST, end_ts=source.commit_ts, reverse=True, limit=1
-        )
-        for last in [version async for version in versions]:
-            if not (last.exists or last.erased or last.trimmed):
-                return last.commit_ts
+        """Look at `NEWEST`, which is the first key that a deletion deletes.
+
+        A rollback deletes that key too, while the thread goes on from an earlier checkpoint. The
+        thread's deletion then began with that checkpoint.
+        """
+        root, key = GraphKeys(source.agent_id, ""), NEWEST
+        while deletion := await _deletion_of(source, key):
+            if deletion.metadata.reason == THREAD_DELETED:
+                return deletion.commit_ts
+            afterwards = replace(source, commit_ts=deletion.commit_ts)
+            try:
+                remaining = await afterwards.keys(root.checkpoints, limit=1, reverse=True)
+            except TrimmedError:
+                break
+            if not remaining:
+                return deletion.commit_ts
+            key = remaining[0]
         return 0
 
     async def read_for_display(
@@ -697,6 +709,17 @@ async def _subgraph_paths(source: Source, steps_by_transition: list[list[Step]])
         if not isinstance(found, Placeholder):
             rows += found
     return [await _path_of(source, row.key.removeprefix(NEWEST)) for row in rows if row.exists]
+
+
+async def _deletion_of(source: Source, key: str) -> KeyVersion | None:
+    """Return a key's last version, if that is a deletion."""
+    versions = source.client.history(
+        source.agent_id, key, end_ts=source.commit_ts, reverse=True, limit=1, preview_bytes=0
+    )
+    for last in [version async for version in versions]:
+        if not (last.exists or last.erased or last.trimmed):
+            return last
+    return None
 
 
 async def _path_of(source: Source, segment: str) -> str:

@@ -38,7 +38,12 @@ from statehouse.integrations.langgraph._words.model import (
     node_of,
 )
 from statehouse.integrations.langgraph._words.state import StateFollower
-from statehouse.integrations.langgraph._words.steps import ThreadSteps, is_whole_run, read_steps
+from statehouse.integrations.langgraph._words.steps import (
+    ThreadSteps,
+    is_whole_run,
+    parallel_tasks,
+    read_steps,
+)
 from statehouse.models.state import At
 
 if TYPE_CHECKING:
@@ -78,7 +83,7 @@ async def follow_words(
 
     Raises:
         InvalidRequestError: The text has no words or too many, or the thread is not LangGraph's.
-        NotFoundError: There is no such thread at that point.
+        NotFoundError: There is no such thread at that point, or its history was erased.
         TrimmedError: Retention has removed the point.
     """
     matcher = Matcher(text)
@@ -109,7 +114,8 @@ async def follow_words(
         )
         notices.append(_NO_CALLS if may_record else _NOT_RECORDING)
     notices += _notices_of_gaps(thread, state, calls)
-    return FollowedWords(text, _with_early_calls_marked(findings), (*notices, _REWORDING))
+    marked = _with_early_calls_marked(findings, thread.steps)
+    return FollowedWords(text, marked, (*notices, _REWORDING))
 
 
 class _CallFollower:
@@ -193,25 +199,37 @@ class _CallFollower:
         return passage is not None, passage
 
 
-def _with_early_calls_marked(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Mark the calls that lacked the words before anything had them. Those lost nothing."""
-    early_count = 0
-    for finding in findings:
-        if finding.kind == "first seen" or finding.kind in LOSSES or finding.given == "yes":
-            break
-        early_count += 1
-    # What a person wrote is listed with a step's result, but the step had it when it began. For
-    # example, a run with `durability="exit"` is one step, with both the question and the calls.
-    informed: set[int] = set()
-    for first in findings[early_count : early_count + 1]:
-        is_input = first.passage and first.passage.place in (USER_MESSAGE, INTERRUPT_ANSWER)
-        if first.kind == "first seen" and is_input:
-            informed = {id(step) for step in steps_by_end([first.step])}
-    marked = [
-        replace(item, is_too_early=item.given == "no" and id(item.step) not in informed)
-        for item in findings[:early_count]
-    ]
-    return (*marked, *findings[early_count:])
+def _with_early_calls_marked(findings: list[Finding], steps: Sequence[Step]) -> tuple[Finding, ...]:
+    """Mark the calls that lacked the words before they could have had them. Those lost nothing."""
+    early = _before_the_words(findings)
+    first = findings[len(early)] if len(early) < len(findings) else None
+    if first is not None and first.kind == "first seen":
+        if first.passage and first.passage.place in (USER_MESSAGE, INTERRUPT_ANSWER):
+            # What a person wrote is listed with a step's result, but the step had it when it began.
+            # For example, a run with `durability="exit"` is one step, with the question and calls.
+            informed = _findings_within(first.step, early)
+            early = early[: len(early) - len(informed)]
+        # A parallel task may be listed later, but it began before there were any words to lose.
+        for task in parallel_tasks(steps, first.step):
+            early += _before_the_words(_findings_within(task, findings))
+    too_early = {id(finding) for finding in early if finding.given == "no"}
+    return tuple(
+        replace(item, is_too_early=True) if id(item) in too_early else item for item in findings
+    )
+
+
+def _before_the_words(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings up to the first that shows that something had the words."""
+    for index, finding in enumerate(findings):
+        if finding.kind in ("first seen", "seen again", *LOSSES) or finding.given == "yes":
+            return list(findings[:index])
+    return list(findings)
+
+
+def _findings_within(task: Step, findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings of a step and of its subgraphs."""
+    step_ids = {id(step) for step in steps_by_end([task])}
+    return [finding for finding in findings if id(finding.step) in step_ids]
 
 
 def _start_of_result(step: Step) -> Passage | None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._threads.deleted import check_not_erased
 from statehouse.conversations._threads.reading import list_paths, read
 from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Conversation, Step
 from statehouse.errors import InvalidRequestError, NotFoundError, TrimmedError
@@ -16,6 +17,7 @@ from statehouse.integrations.langgraph._decoder.requests import (
     answering_step,
     steps_by_end,
 )
+from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._words.model import Kind
 from statehouse.models.events import ReplayEvent
 from statehouse.models.state import At
@@ -64,6 +66,7 @@ async def read_steps(
         raise InvalidRequestError(
             f"words can be followed only in a LangGraph thread, and {agent_id!r} is not that"
         )
+    check_not_erased(page)
     source = Source(client, agent_id, page.commit_ts)
     page, unplaced_count = await _with_all_subgraphs(source, page)
     events = client.replay(agent_id, None, page.commit_ts, with_reads=True, preview_bytes=0)
@@ -72,6 +75,23 @@ async def read_steps(
     end, end_kind = _end_of(page, steps, step_id)
     turn_start = _turn_start(page, end)
     return ThreadSteps(source, steps, commits, unplaced_count, end, end_kind, turn_start)
+
+
+def parallel_tasks(steps: Sequence[Step], step: Step) -> list[Step]:
+    """Return the tasks that ran beside a step, or beside a task whose subgraph has that step."""
+    enclosing = [task for task in steps if any(item is step for item in steps_by_end([task]))]
+    return [other for task in enclosing for other in steps if _are_parallel(task, other)]
+
+
+def _are_parallel(one: Step, other: Step) -> bool:
+    """Return whether two tasks began with the same state, so neither saw the other's result."""
+    if one.task_id == other.task_id or one.resume is None or other.resume is None:
+        return False
+    # A `@task` shares a checkpoint with the code that calls it, but that code passes results on.
+    if not all(step.is_task and step.name != CALLED_TASK for step in (one, other)):
+        return False
+    is_same_checkpoint = one.resume.checkpoint_id == other.resume.checkpoint_id
+    return is_same_checkpoint and one.started_at == other.started_at
 
 
 def is_whole_run(step: Step) -> bool:
