@@ -144,9 +144,12 @@ def step(method, *arguments, **options):
 WRITE, RESTART = step(Site.write), step(Site.restart)
 JUMP = step(Site.set_all, 100 * DAY)
 WRONG_START = step(Site.restart, ahead=100 * DAY)
+START_IN_1970 = step(Site.restart, ahead=-int(datetime(2040, 1, 1, tzinfo=UTC).timestamp()))
 CORRECTION = step(Site.set_all, 0)
 NEXT_MONTH = step(Site.restart, after=31 * DAY)
 HALF_AN_HOUR = step(Site.wait, 31 * MINUTE)
+A_DAY = step(Site.wait, DAY)
+BUSY_WEEKS = [step(Site.wait, 20 * DAY), WRITE]
 ALL, NOTHING = {"thread", "history"}, set()
 JUMPED, FUTURE, SKEW = "the date has jumped ahead", "the last commit is dated", "those of a quorum"
 
@@ -164,7 +167,15 @@ ACCIDENTS = {
     "corrected before a commit": ([WRONG_START, CORRECTION, WRITE], ALL, ""),
     "corrected by a restart": ([WRONG_START, step(Site.restart, ahead=0)], ALL, ""),
     "corrected after a commit": ([JUMP, WRITE, CORRECTION, step(Site.wait, DAY)], ALL, FUTURE),
+    "wrong again at the next start": ([JUMP, WRITE, CORRECTION, WRONG_START], ALL, JUMPED),
+    "wrong at each start": (
+        [WRONG_START, WRITE, CORRECTION, A_DAY] * 3,
+        ALL,
+        FUTURE,
+    ),
+    "a correct start after a correction": ([JUMP, CORRECTION, *BUSY_WEEKS, RESTART], ALL, ""),
     "outlasts the hour": ([JUMP, WRITE, HALF_AN_HOUR, RESTART, HALF_AN_HOUR], NOTHING, ""),
+    "a start in 1970": ([START_IN_1970, CORRECTION, WRITE], ALL, JUMPED),
     "all clocks fall behind": ([step(Site.set_all, -DAY), WRITE], ALL, FUTURE),
     "the leader is ahead": ([step(Site.set_leader, 100 * DAY), step(Site.wait, DAY)], ALL, SKEW),
     "the leader was ahead": ([step(Site.set_leader, 100 * DAY), WRITE, CORRECTION], ALL, ""),

@@ -7,7 +7,7 @@ import click
 
 from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse.cli import output
-from statehouse.cli.settings import Settings, command, reason_option, verbose_option
+from statehouse.cli.settings import CommitTs, Settings, command, reason_option, verbose_option
 
 
 @command()
@@ -17,7 +17,7 @@ from statehouse.cli.settings import Settings, command, reason_option, verbose_op
 )
 @click.option(
     "--after",
-    type=click.IntRange(min=0),
+    type=CommitTs(min=0),
     help="Start after this commit_ts; 0 starts at the first commit. Defaults to new events only.",
 )
 @click.option(

@@ -36,6 +36,20 @@ class Jump(msgspec.Struct, frozen=True):
         return self.after_us + _DISTRUST_US
 
 
+class _Correction(msgspec.Struct, frozen=True):
+    """The date of a jump that was undone, and the time that the clock was set back to."""
+
+    wrong_us: int
+    corrected_us: int
+
+
+class _Record(msgspec.Struct):
+    """The content of the file."""
+
+    jumps: list[Jump]
+    correction: _Correction | None
+
+
 class ClockJumps:
     """The jumps of the last hour, and the latest one however old it is. Not thread-safe."""
 
@@ -44,10 +58,12 @@ class ClockJumps:
         self._path = directory.path / FILE_NAME
         self._jumps: list[Jump] = []
         """Oldest first."""
+        self._correction: _Correction | None = None
+        """The latest one of more than a week."""
         try:
             with contextlib.suppress(FileNotFoundError):
-                content = read_file(self._files, self._path)
-                self._jumps = msgspec.json.decode(content, type=list[Jump])
+                record = msgspec.json.decode(read_file(self._files, self._path), type=_Record)
+                self._jumps, self._correction = record.jumps, record.correction
         except (OSError, msgspec.DecodeError) as error:
             _log.warning("Ignoring the record of clock jumps", file=self._path, error=error)
 
@@ -58,6 +74,11 @@ class ClockJumps:
     def record_start(self, last_commit_us: int, now_us: int) -> None:
         """Record a jump if the node starts long after its last commit, which is 0 without one."""
         self.record_corrections(now_us)
+        # A host with a wrong hardware clock starts on the same wrong date each time. A commit from
+        # the last time must not make that date look right.
+        correction = self._correction
+        if correction and abs(last_commit_us - correction.wrong_us) < _DISTRUST_US:
+            last_commit_us = correction.corrected_us
         # An earlier start counts too. Otherwise a store that is opened once a month, and never
         # written, would stay at the date of its last commit forever.
         last_seen_us = max([last_commit_us, *(jump.after_us for jump in self._jumps)])
@@ -80,10 +101,15 @@ class ClockJumps:
         jumps = []
         for jump in self._jumps:
             remaining_us, undone_us = now_us - jump.before_us, jump.after_us - now_us
+            # A correction lands a little after the time before the jump, because time has passed.
+            # So it only shortens a jump if more than half of it, or more than a week, remains.
+            is_only_shortened = remaining_us > min(undone_us, _DOWNTIME_US_MAX)
             if undone_us <= 0:
                 jumps.append(jump)
-            elif remaining_us > min(undone_us, _DOWNTIME_US_MAX):
+            elif is_only_shortened:
                 jumps.append(Jump(jump.before_us, now_us))
+        if (wrong_us := self._jumps[-1].after_us) - now_us > _DOWNTIME_US_MAX:
+            self._correction = _Correction(wrong_us, now_us)
         self._store(jumps)
 
     def _recent(self, now_us: int) -> Iterator[Jump]:
@@ -92,8 +118,9 @@ class ClockJumps:
 
     def _store(self, jumps: list[Jump]) -> None:
         self._jumps = jumps
+        content = msgspec.json.encode(_Record(jumps, self._correction))
         try:
-            write_durably(self._files, self._path, msgspec.json.encode(jumps))
+            write_durably(self._files, self._path, content)
         except OSError as error:
             # A node with a full disk must still start and serve reads.
             _log.warning("A restart will forget that the date has jumped", error=error)
