@@ -9,11 +9,9 @@ import random
 from dataclasses import replace
 from functools import partial
 
-from langgraph.checkpoint.memory import InMemorySaver
-
 from statehouse import InvalidRequestError
 from tests.frameworks.twins.graphs import RandomGraph
-from tests.frameworks.twins.threads import Run, Thread, WatchedSaver
+from tests.frameworks.twins.threads import Run, Thread, TwinSaver, WatchedSaver
 
 DURABILITIES = ["sync", "async", "exit"]
 COMMANDS = ["update", "goto", "update goto", "edit"]
@@ -30,7 +28,7 @@ class History:
         self._durabilities = self._rng.choice([["sync"], ["async"], ["exit"], DURABILITIES])
         saver = WatchedSaver(node.client, erase_on_delete=self._erases)
         self._ours = Thread(self._graph, saver, "thread")
-        self._twin = Thread(self._graph, InMemorySaver(), "twin")
+        self._twin = Thread(self._graph, TwinSaver(), "twin")
         self._copies = []
         """Copies that nobody continues, each with its state."""
         self._is_pruned = self._has_erased = False

@@ -12,7 +12,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 from tests.frameworks.twins.graphs import SCRIPT, Script, plain
 
-_IDLE_ITERATIONS = 200
+_IDLE_ITERATIONS = 400
 """Far more iterations of the event loop than LangGraph needs between two calls of a saver."""
 
 
@@ -57,6 +57,22 @@ class View(NamedTuple):
         return cls(plain(state.values), state.next, tasks, sorted(plain(state.interrupts)), origin)
 
 
+async def _let_other_nodes_finish(config):
+    """Delay a subgraph's start, so that its parallel nodes finish first on either saver.
+
+    With `durability="exit"`, that order decides whether LangGraph stores a used answer.
+    """
+    if config["configurable"].get("checkpoint_ns"):
+        for _ in range(_IDLE_ITERATIONS // 4):
+            await asyncio.sleep(0)
+
+
+class TwinSaver(InMemorySaver):
+    async def aget_tuple(self, config):
+        await _let_other_nodes_finish(config)
+        return await super().aget_tuple(config)
+
+
 class WatchedSaver(StatehouseSaver):
     """Knows its calls in progress."""
 
@@ -72,6 +88,7 @@ class WatchedSaver(StatehouseSaver):
         return await self._watch(super().aput_writes(config, writes, task_id, task_path))
 
     async def aget_tuple(self, config):
+        await _let_other_nodes_finish(config)
         return await self._watch(super().aget_tuple(config))
 
     async def aget_delta_channel_history(self, **options):
