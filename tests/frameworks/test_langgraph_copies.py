@@ -1,6 +1,9 @@
 """An erasure in a thread leaves its copies whole. races/copies.py has the crashes and races."""
 
+import json
 import logging
+import re
+import subprocess
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -9,6 +12,7 @@ from uuid import uuid4
 
 import pytest
 from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse._session.session import Session
@@ -21,8 +25,12 @@ from statehouse.models.events import ErasureChange
 from statehouse.testing import LocalCluster
 
 from statehouse import StaleOwnerError, Statehouse, conversations, forgetting
+from tests.frameworks.conversation_data import ReversingCipher
 from tests.frameworks.langgraph_support import chat, two_steps, with_deltas
 from tests.frameworks.model_requests_support import bot, recorded, texts_of
+from tests.helpers.daemon import DAEMON
+from tests.helpers.embedded import SharedDirectory
+from tests.helpers.shell import Shell
 
 pytestmark = pytest.mark.extended
 
@@ -187,6 +195,21 @@ def test_a_claimed_copy_prevents_the_erasure_until_it_is_released(client, saver,
     assert history(client, "copy") == expected
 
 
+def test_a_saver_that_cannot_decrypt_a_copy_says_that_nothing_was_erased(client, saver):
+    serde = EncryptedSerializer(ReversingCipher())
+    encrypting = StatehouseSaver(client, serde=serde, erase_on_delete=True)
+    app = with_deltas(encrypting)
+    say(app, "t", "shared")
+    saver.copy_thread("t", "copy")
+    expected = app.get_state(config_of("copy"))
+    with pytest.raises(IncompleteDeletionError, match=r"deleted, but nothing was erased.*`serde`"):
+        saver.delete_thread("t")
+    reader = with_deltas(StatehouseSaver(client, serde=serde, cache_bytes=0))
+    assert reader.get_state(config_of("copy")) == expected
+    encrypting.delete_thread("t")
+    assert reader.get_state(config_of("copy")) == expected
+
+
 def test_the_holder_of_the_claim_on_a_copy_may_erase_its_original(client, saver, app):
     expected = history(client, "copy")
     with saver.claim("copy") as holder:
@@ -305,6 +328,42 @@ def test_a_restore_is_told_that_an_earlier_backup_needs_the_values(client, saver
     saver.delete_thread("copy")
     assert reasons_of_erasures("t") == {AFTER_REWRITE}
     assert reasons_of_erasures("copy") == {THREAD_DELETED}
+
+
+def test_a_restore_names_each_deleted_thread_that_it_brings_back(tmp_path):
+    live, restored = tmp_path / "live", tmp_path / "restored"
+    backup, log = str(tmp_path / "backup"), tmp_path / "erasures.jsonl"
+    with Statehouse(live) as client:
+        saver, shell = StatehouseSaver(client, erase_on_delete=True), Shell(SharedDirectory(live))
+        for user in ("ada", "bob", "cy"):
+            say(chat(saver), user, f"{user}'s secret", user_id=user)
+            saver.copy_thread(user, f"{user}-copy")
+        shell.output("backup", backup)
+        saver.prune(["ada", "bob"], strategy="delete")
+        saver.prune(["cy"])
+        for user in ("ada", "cy"):
+            forgetting.forget(client, metadata={"user_id": user}, reason="request")
+        shell.output("erasures", str(log))
+
+    restore = [*DAEMON, "restore", backup, "--erased", log, "--data", restored]
+    warning = subprocess.run(restore, check=True, capture_output=True, text=True).stderr
+    assert "delete_thread" in warning
+    assert re.findall(r"^  default/(.*)", warning, re.MULTILINE) == ["ada", "bob"]
+    # The guide tells a deletion from a prune like this.
+    deleted = {
+        erasure["agent"]
+        for line in log.read_text().splitlines()
+        for erasure in json.loads(line).get("erasures", ())
+        if erasure["reason"] == AFTER_REWRITE
+        and erasure["covers_commit_ts"] == erasure["commit_ts"] - 1
+    }
+    assert deleted == {"ada", "bob"}
+
+    with Statehouse(restored) as client:
+        saver = StatehouseSaver(client, erase_on_delete=True)
+        saver.prune(["ada", "bob"], strategy="delete")
+        assert holders(client, "secret") == {"bob-copy"}
+        assert "bob's secret" in repr(say(chat(saver), "bob-copy", "later"))
 
 
 def test_a_copy_that_the_caller_may_not_write_prevents_the_erasure(secure_cluster):

@@ -357,7 +357,8 @@ async def _plan(client: AsyncStatehouse, codec: Codec, thread: str, change: Chan
     # Recorded requests repeat the checkpoints' messages, and build on each other, so all go.
     keys += await client.list_keys(thread, prefix=REQUESTS)
     groups = [[key] for key in keys] + await _with_pending_writes(client, thread, checkpoints)
-    # With the oldest checkpoint, so that its parent is never the latest with the runs' writes.
+    # Restore the pending writes in the commit that deletes the oldest checkpoint. Otherwise a crash
+    # could leave its parent as the latest checkpoint, still with the runs' answers.
     oldest = groups.pop() if groups else []
     commits = _pack([*groups, [*oldest, *change.writes]])
     steps, deleted = [], set[str]()

@@ -91,7 +91,8 @@ async def erase_thread(
             successor = await examine(client, thread, original=None) if has_begun_again else None
             if successor and not successor.is_detached:
                 await _detach(client, codec, begin, successor)
-        # An earlier backup lacks what the copies have stored, which this reason tells a restore.
+        # In an earlier backup, the copies still need this thread's values. So AFTER_REWRITE makes a
+        # restore name the thread for the operator to delete, instead of erasing it.
         metadata = _METADATA | {"reason": AFTER_REWRITE if copies else THREAD_DELETED}
         # Always erasing with `before` would be simpler. But such an erasure does not stop a run of
         # the ended conversation from storing memories; see `_base/fence.py`.
@@ -179,6 +180,11 @@ async def _detach(client: AsyncStatehouse, codec: Codec, begin: Begin, copy: Cop
     except StatehouseError as error:
         raise IncompleteDeletionError(
             f"its copy {copy.thread!r} could not store the values that it inherits ({error})"
+        ) from error
+    except Exception as error:  # A serializer may raise anything, as for a missing key.
+        raise IncompleteDeletionError(
+            f"its copy {copy.thread!r} could not be read ({error!r}); this saver may need the"
+            " `serde` that wrote it"
         ) from error
 
 

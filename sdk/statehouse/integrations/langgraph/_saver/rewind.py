@@ -50,9 +50,10 @@ class Change:
 
 
 async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int) -> Change:
-    """Return the change that undoes what these runs have committed since any other turn.
+    """Return the change that undoes these runs' commits, back to the last commit of another run.
 
-    `start` is their first commit in the thread.
+    The change is empty if another run has followed them. `start` is their first commit in the
+    thread.
 
     Raises:
         LostValueError: The state before them was pruned or erased.
@@ -127,7 +128,10 @@ def visible_operations(event: ReplayEvent) -> list[Operation]:
 
 
 def _turn_order(event: ReplayEvent) -> tuple[bool, str]:
-    """Keep the order of commits, except an import's: that copies one subgraph after another."""
+    """Return a sort key that puts imported commits first, by checkpoint id, and keeps the others.
+
+    An import copies one subgraph after another, so its commits are not in the order of the turns.
+    """
     if event.metadata.reason != IMPORT_REASON:
         return True, ""
     checkpoints = [checkpoint_key_of(operation.key) for operation in visible_operations(event)]
@@ -151,6 +155,7 @@ def _last_commits(events: list[ReplayEvent], runs: set[str]) -> list[ReplayEvent
             undone.append(event)
         else:
             break
+    # Writes without a run id that precede the runs' first commit belong to the run before them.
     while undone and _is_unnamed_write(undone[-1]):
         undone.pop()
     return undone[::-1]
