@@ -339,8 +339,16 @@ def _transaction_of(
     # Trimming does not change the thread, so it needs conditions of its own. If there are too many
     # chunks, the oldest stand for all, because retention trims those first.
     for commit_ts, key in sorted(step.needed_chunks)[:_REQUIRED_CHUNKS_MAX]:
-        tx.require(thread, KEPT_CHUNKS + key.removeprefix(CHANNELS), unchanged_since=commit_ts)
+        _require_not_trimmed(tx, thread, key, commit_ts)
     return tx
+
+
+def _require_not_trimmed(tx: AsyncTransaction, thread: str, chunk_key: str, commit_ts: int) -> None:
+    """Commit only if retention has not trimmed the version that a chunk had at `commit_ts`.
+
+    The key of this precondition never exists: its prefix tells the node which check is meant.
+    """
+    tx.require(thread, KEPT_CHUNKS + chunk_key.removeprefix(CHANNELS), unchanged_since=commit_ts)
 
 
 async def _plan(client: AsyncStatehouse, codec: Codec, thread: str, change: Change) -> list[_Step]:

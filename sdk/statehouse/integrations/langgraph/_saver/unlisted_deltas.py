@@ -103,8 +103,8 @@ async def _delta_channels_among(
         if key not in records:
             break
         record = records[key]
-    # A channel that is still undecided has lost an ancestor, which a prune would have kept for a
-    # delta channel.
+    # If channels are still undecided, the walk ended at a parent that was pruned. A prune keeps
+    # every ancestor that a delta channel needs, so those channels are not delta channels.
     return deltas
 
 
