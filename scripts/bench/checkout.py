@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.11.0"
-RELEASE_COMMIT: Final = "8da9ccc8"
+RELEASE: Final = "0.12.0"
+RELEASE_COMMIT: Final = "72c21950"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:

@@ -17,7 +17,18 @@ from statehouse import Statehouse, conversations
 from tests.helpers.embeddings import EMBEDDER
 
 DIRECTORY = Path(__file__).parents[1] / "data" / "formats"
-RELEASES = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
+RELEASES = (
+    "0.4.0",
+    "0.5.0",
+    "0.6.0",
+    "0.7.0",
+    "0.8.0",
+    "0.9.0",
+    "0.10.0",
+    "0.11.0",
+    "0.12.0",
+    "0.13.0",
+)
 
 _SHOWN_BYTES_MAX = 200
 _real_time_ns = time.time_ns

@@ -151,6 +151,14 @@ def test_a_copy_continues_after_retention_has_trimmed_its_original(url):
     assert [text.rstrip(".") for text in messages[::2]] == ["question 0", "question 1", "more"]
 
 
+@pytest.mark.parametrize("url", frozen.releases_since("0.13.0"), indirect=True)
+def test_a_copy_continues_after_its_original_was_erased(url):
+    with Statehouse(url, "langgraph") as client:
+        graph = data.chat_graph(StatehouseSaver(client), "delta")
+        messages = texts(graph.invoke({"messages": ["more"]}, data.config("detached")))
+    assert [text.rstrip(".") for text in messages[::2]] == ["question 0", "question 1", "more"]
+
+
 def test_chat(url):
     with Statehouse(url, "chat") as client:
         chat = Chat("ben", client, metadata={"user_id": "ben"}, tags=["support"])

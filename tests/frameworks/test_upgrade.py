@@ -34,7 +34,7 @@ from tests.oracle.combined_checks import texts_in_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-OLD_LEVEL = 5
+OLD_LEVEL = 6
 """The feature level of `checkout.RELEASE`."""
 
 OLDER_NODE_WARNING = "which is older than this client"
