@@ -416,9 +416,10 @@ def restore(
     if restored.emptied:
         problem = (
             f"{len(restored.emptied)} thread(s) have LOST their checkpoints; everything else was "
-            "restored. They were pruned with erase_on_delete after this point, so the backup has "
-            "only copies that were written later. To keep them, restore a later point, or a backup "
-            "from before they were pruned, into another directory:"
+            "restored. They were pruned or deleted with erase_on_delete after this point, so the "
+            "backup has only what was written again later. If one was deleted while it had copies, "
+            "it is the copies that have lost what they inherited. To keep them, restore a later "
+            "point, or a backup from before that call, into another directory:"
         )
         raise click.ClickException("\n  ".join([problem, *restored.emptied]))
 
@@ -456,7 +457,7 @@ def _describe_erasures(repeated: Repeated | None) -> str:
     skipped = {
         "that this data does not need, or has already": repeated.already_erased,
         "of agents that this data does not have": repeated.unknown_agent,
-        "of the pruned threads named above": repeated.spared,
+        "of the threads named above": repeated.spared,
     }
     reasons = [f"\n  {count} {reason}" for reason, count in skipped.items() if count]
     return (
