@@ -191,6 +191,30 @@ def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
         assert_same_history(reader, mirror, configs_of(mirror)[0])
 
 
+def test_a_write_of_an_abandoned_branch_is_replayed_too(client, skips, monkeypatch):
+    """Early releases of LangGraph 1.2 take no snapshot where a branch begins."""
+    monkeypatch.setattr(
+        "langgraph.pregel._loop.delta_channels_with_pending_writes", lambda *_: set()
+    )
+    mirror = InMemorySaver()
+    graph = agent(MirroredSaver(client, mirror))
+    turn(graph, "files", "notes", durability="sync")
+    turns(graph, 2, durability="sync")
+    before = configs_of(mirror)[0]
+    graph.invoke({"files": ["abandoned"], "plan": []}, THREAD, durability="sync")
+    graph.invoke({"plan": []}, configs_of(mirror)[2], durability="sync")
+    turns(graph, 6, durability="sync")
+    assert "abandoned" in agent(mirror).get_state(THREAD).values["files"]
+    # This branch has the same version without that write, and a page of history reads it first.
+    turn(graph, config=before, durability="sync")
+    turns(graph, 6, durability="sync")
+    skips.clear()
+    reader = StatehouseSaver(client)
+    for config in configs_of(mirror):
+        assert_same_history(reader, mirror, config)
+    assert skips
+
+
 @pytest.mark.parametrize("change", ["late write", "erasure"])
 def test_an_older_state_notices_a_change_among_the_skipped(client, skips, change):
     mirror = InMemorySaver()

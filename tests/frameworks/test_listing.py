@@ -285,6 +285,21 @@ def test_a_later_page_is_current(client, monkeypatch):
         assert [item.key for item in page] == ["05", "07"]
 
 
+def test_the_second_page_of_a_busy_namespace_takes_no_more_memory_with_time(client, monkeypatch):
+    sizes, remember = [], paging.Pager.remember
+
+    def recording(pager):
+        remember(pager)
+        sizes.append(pager._cache.size_bytes)
+
+    monkeypatch.setattr(paging.Pager, "remember", recording)
+    store = StatehouseStore(client)
+    for number in range(5):
+        store.batch([PutOp(("files",), f"{key}", {"n": number}) for key in range(6)])
+        assert len(store.search(("files",), offset=2, limit=2)) == 2
+    assert sizes == [sizes[0]] * 5
+
+
 def test_a_search_without_a_filter_reads_only_the_items_that_it_returns(client, records_read):
     store = StatehouseStore(client)
     for user, count in (("ada", 10), ("ben", 300), ("cy", 50)):

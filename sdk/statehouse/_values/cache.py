@@ -9,6 +9,8 @@ SMALL_OBJECT_BYTES: Final = 1024 * 1024
 """An object below this size is small."""
 
 _SMALL_CAPACITY_BYTES_MIN: Final = 16 * SMALL_OBJECT_BYTES
+_SMALL_COUNT_MIN: Final = 40
+"""Enough for 20 threads that take turns, with two objects each. One less would miss every time."""
 
 
 class Cache:
@@ -17,6 +19,7 @@ class Cache:
     Small objects, such as one for each customer, would in time fill any capacity, although they are
     cheap to read again. Large ones are few, and expensive to lose. So the small ones together take
     only `small_share` of the capacity, or 16 MiB if that is more, and beyond it evict each other.
+    That limit spares the 40 most recently stored.
     """
 
     def __init__(self, capacity_bytes: int, *, small_share: float = 1.0) -> None:
@@ -51,7 +54,10 @@ class Cache:
             if size_bytes < SMALL_OBJECT_BYTES:
                 self._small_sizes[key] = size_bytes
                 self._small_bytes += size_bytes
-            while self._small_bytes > self._small_capacity_bytes:
+            while (
+                self._small_bytes > self._small_capacity_bytes
+                and len(self._small_sizes) > _SMALL_COUNT_MIN
+            ):
                 self.discard(next(iter(self._small_sizes)))
             while self.size_bytes > self.capacity_bytes:
                 self.discard(next(iter(self._entries)))

@@ -37,6 +37,13 @@ def test_an_object_that_grows_or_is_cleared_frees_its_share():
     assert cache.keys() == ["growing", *range(64)]
 
 
+def test_twenty_threads_just_below_the_size_of_a_large_one_stay():
+    cache = Cache(64 * MIB, small_share=1 / 4)
+    for entry in range(50):
+        put(cache, entry, MIB - 1)
+    assert cache.keys() == list(range(10, 50))
+
+
 def test_small_objects_may_fill_a_small_cache():
     cache = Cache(4 * MIB, small_share=1 / 4)
     for thread in range(10):

@@ -2,8 +2,8 @@
 
 A deep agent's `files` may have one write, and no snapshot for 5,000 steps. But each record has the
 channel's version, which changes with each update and has a random suffix. Records with the same
-version therefore descend from the same update, and have the same history of that channel, even on
-different branches. So the walk may continue from the earliest such record that it knows:
+version therefore descend from the same update. If the channel's last snapshot is the same too, they
+have the same "mark", and the walk may continue from the earliest such record that it knows:
 
     checkpoint   1   2   3   4   5  ...  750
     version      -   -   7   7   7  ...   7       750 skips to 3, whose parent has the write
@@ -12,9 +12,10 @@ The records at which the version changes are found by bisecting the list of thei
 only decides how far the walk can skip, and never what it returns.
 
 LangGraph's own savers also replay a write that no step applied, and that changed no version. Such a
-write belongs to a step that was stopped, or it came after the next checkpoint. Both show in the
-list of keys, so the writes of those steps are read too. If one is to the channel, or if anything is
-missing, the caller reads every ancestor instead. See docs/design/integrations.md#the-savers-cache.
+write belongs to a step that was stopped, came after the next checkpoint, or belongs to another
+branch. The first two show in the list of keys, and a branch shows as more keys than steps. So the
+writes of those steps are read too. If one is to the channel, or if anything is missing, the caller
+reads every ancestor instead. See docs/design/integrations.md#the-savers-cache.
 """
 
 import math
@@ -76,6 +77,8 @@ class Skipped(NamedTuple):
     """What one load found by skipping. The earlier states of a page of history can reuse it."""
 
     start_key: str
+    branch_key: str
+    """The first record of the branch that the skipping started on, or "" if it met no other."""
     histories: dict[tuple[str, Hashable], ChannelHistory]
     """By channel, and its mark in the record that the skipping started from."""
     rows: Rows
@@ -92,7 +95,8 @@ class Skipped(NamedTuple):
 
     def covers(self, start: Any, marks: Iterable[tuple[str, Hashable]]) -> bool:
         """Return whether skipping from another record would have found the same."""
-        return start.key <= self.start_key and all(mark in self.histories for mark in marks)
+        is_ancestor = self.branch_key <= start.key <= self.start_key
+        return is_ancestor and all(mark in self.histories for mark in marks)
 
 
 class _Path(NamedTuple):
@@ -145,6 +149,9 @@ class Skipper:
         self._graph = graph
         self._target = target
         self._marks: dict[tuple[str, str], Hashable] = {}
+        self._steps: dict[str, int | None] = {}
+        self._branches: dict[str, str] = {}
+        """The first record of each branch that a walk went through, and its parent, as keys."""
         self._known: dict[str, Any] = {}
         """Those of `records` that have a value."""
         self._listing = listing
@@ -167,7 +174,8 @@ class Skipper:
                 listed_at = max(listed_at, self._target.served_at)
             self.used = by_key(self.used.values())
             histories = {(name, mark): found[name] for name, mark in marks}
-            result = Skipped(start.key, histories, self.used, listed_at)
+            branch_key = max(self._branches, default="")
+            result = Skipped(start.key, branch_key, histories, self.used, listed_at)
         self.result = result
         return {name: result.histories[name, mark] for name, mark in marks}
 
@@ -194,6 +202,7 @@ class Skipper:
         paths = {name: await self._walk(start, name) for name in channels}
         self.oldest = min((path.last for path in paths.values()), key=lambda record: record.key)
         rows, irregular_ids = await self._list_writes(start)
+        irregular_ids.update(self._id_in(key) for key in self._branches.values())
         updated_ids = {each for path in paths.values() for each in path.updated_ids}
         writes = await self._read_writes(rows, updated_ids | irregular_ids)
 
@@ -214,13 +223,15 @@ class Skipper:
     async def _walk(self, start: Any, channel: str) -> _Path:
         """Go from a record to the channel's seed or to the root, skipping wherever possible."""
         record, updated_ids, restored_at = start, list[str](), set[int]()
-        earliest = self._earliest_by_mark(channel)
+        keys, by_mark = sorted(self.records), self._known_by_mark(channel)
         while True:
             self.used[record.key] = record
             if channel in record.value.get(RESTORED_SEEDS, ()):
                 restored_at.add(record.commit_ts)
-            if (equivalent := earliest[self._mark(record, channel)]).key < record.key:
-                record = equivalent
+            same_mark = by_mark[self._mark(record, channel)]
+            earliest = next(each for each in same_mark if not self._has_branch(keys, each, record))
+            if earliest.key < record.key:
+                record = earliest
                 continue
             if channel in record.value["values"] or not record.value["parent"]:
                 return _Path(record, updated_ids[::-1], sorted(restored_at))
@@ -230,16 +241,34 @@ class Skipper:
             parent = self._known.get(parent_key)
             if parent is None:
                 await self._search(record, parent_key, channel)
-                earliest = self._earliest_by_mark(channel)
+                keys, by_mark = sorted(self.records), self._known_by_mark(channel)
                 continue
+            if keys[bisect_left(keys, record.key) - 1] != parent_key:
+                self._branches[record.key] = parent_key
             if _version(parent, channel) != _version(record, channel):
                 updated_ids.append(self._id_in(parent_key))
             record = parent
 
-    def _earliest_by_mark(self, channel: str) -> dict[Hashable, Any]:
-        """Return the earliest record with each mark, among those whose values are known."""
-        known = [self._known[key] for key in sorted(self._known, reverse=True)]
-        return {self._mark(record, channel): record for record in known}
+    def _known_by_mark(self, channel: str) -> dict[Hashable, list[Any]]:
+        """Group the records whose values are known by their marks, earliest first."""
+        by_mark: dict[Hashable, list[Any]] = {}
+        for _, record in sorted(self._known.items()):
+            by_mark.setdefault(self._mark(record, channel), []).append(record)
+        return by_mark
+
+    def _has_branch(self, keys: list[str], earlier: Any, later: Any) -> bool:
+        """Return whether there are more keys than steps from one record to another."""
+        first_step, last_step = self._step(earlier), self._step(later)
+        if first_step is None or last_step is None:
+            return False
+        key_count = bisect_left(keys, later.key) - bisect_left(keys, earlier.key)
+        return key_count > last_step - first_step
+
+    def _step(self, record: Any) -> int | None:
+        if record.key not in self._steps:
+            step = self._codec.metadata(record.value["metadata"]).get("step")
+            self._steps[record.key] = step if type(step) is int else None
+        return self._steps[record.key]
 
     def _mark(self, record: Any, channel: str) -> Hashable:
         """Return something that records share only if they have the same history of a channel."""
@@ -280,19 +309,23 @@ class Skipper:
             unread = self._probes(keys, channel, snapshot_step)
 
     def _probes(self, keys: list[str], channel: str, snapshot_step: int | None) -> set[str]:
-        """Choose records in the gaps between known ones where the mark may change."""
+        """Choose records in the gaps between known ones with a new mark or a branch."""
         known = [bisect_left(keys, key) for key in sorted(self._known) if key <= keys[-1]]
         gaps = []
         for low, high in pairwise([-1, *known]):
             if high == low + 1:
                 continue
-            later = self.records[keys[high]]
-            earlier_mark = self._mark(self.records[keys[low]], channel) if low >= 0 else None
-            step = self._codec.metadata(later.value["metadata"]).get("step")
-            is_before_seed = (
-                snapshot_step is not None and type(step) is int and step <= snapshot_step
+            earlier, later = self.records[keys[max(low, 0)]], self.records[keys[high]]
+            is_uniform = (
+                low >= 0
+                and self._mark(earlier, channel) == self._mark(later, channel)
+                and not self._has_branch(keys, earlier, later)
             )
-            if earlier_mark != self._mark(later, channel) and not is_before_seed:
+            step = self._step(later)
+            is_before_seed = (
+                snapshot_step is not None and step is not None and step <= snapshot_step
+            )
+            if not (is_uniform or is_before_seed):
                 gaps.append((low, high))
         probes = set[str]()
         for low, high in gaps:

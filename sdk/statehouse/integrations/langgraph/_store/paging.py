@@ -68,7 +68,7 @@ class Pager:
         self._complete_agents: set[str] = set()
         """The agents whose keys were all listed."""
         self._listed: set[_Version] = set()
-        """The versions of those agents."""
+        """The versions that were listed for this page."""
 
     def note(self, agent_id: str, rows: Iterable[Any], selected: Iterable[Updated[Any]]) -> None:
         """Take in rows that were read, and the items among them that the search selects."""
@@ -80,14 +80,20 @@ class Pager:
                 self._items[version] = updated.item
 
     def remember(self) -> None:
-        """Cache the places, except those of versions that are known to be gone."""
-        if self._is_first_page and self._cache.get(self._cache_key) is not None:
+        """Cache the places, except those of versions that are known or likely to be gone."""
+        cached = self._cache.get(self._cache_key)
+        if self._is_first_page and cached is not None:
             return  # Another caller may be further on, and need them all.
-        places = {
-            version: place
-            for version, place in self._places.items()
+        versions = [
+            version
+            for version in self._places
             if version in self._listed or version.agent_id not in self._complete_agents
-        }
+        ]
+        if not self._is_first_page:
+            # A caller that never reaches the last page would collect every version ever written.
+            versions.sort(key=lambda version: (version not in self._listed, -version.commit_ts))
+            del versions[max(len(self._listed), len(cached or ())) :]
+        places = {version: self._places[version] for version in versions}
         size_bytes = sum([_PLACE_BYTES + len(version.key) for version in places])
         self._cache.put(self._cache_key, places, size_bytes, self._generation)
 
@@ -116,6 +122,7 @@ class Pager:
                 agent_id, prefix, limit=row_limit, preview_bytes=0
             )
             versions = [_Version.of(agent_id, row) for row in rows]
+            self._listed.update(versions)
             if len(rows) < row_limit:
                 break
             first = await self._first(versions, count, select)
@@ -126,8 +133,8 @@ class Pager:
         else:
             (rows,) = await read_changed(self._client, [(Scan(agent_id, prefix), NO_VALUES)])
             versions = [_Version.of(agent_id, row) for row in rows]
+            self._listed.update(versions)
         self._complete_agents.add(agent_id)
-        self._listed.update(versions)
         return await self._first(versions, count, select)
 
     async def _first(self, versions: list[_Version], count: int, select: Select) -> list[_Version]:
