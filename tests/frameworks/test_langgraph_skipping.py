@@ -14,6 +14,7 @@ import pytest
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.ephemeral_value import EphemeralValue
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse._session.drivers import InlineSession
@@ -213,6 +214,27 @@ def test_a_write_of_an_abandoned_branch_is_replayed_too(client, skips, monkeypat
     for config in configs_of(mirror):
         assert_same_history(reader, mirror, config)
     assert skips
+
+
+def test_a_write_of_another_branch_is_not_added_to_a_snapshot(client, skips, postgres_database):
+    def files_of_each_state(saver):
+        graph = agent(saver, files_frequency=1)
+        turn(graph, durability="sync")
+        graph.invoke({"files": ["first"], "plan": []}, THREAD, durability="sync")
+        turns(graph, 4, durability="sync")
+        turn(graph, "ask", durability="sync")
+        asked = graph.get_state(THREAD).config
+        graph.invoke(Command(resume="yes"), THREAD, durability="sync")
+        turns(graph, 4, durability="sync")
+        graph.invoke(Command(resume="yes", update={"files": ["other"]}), asked, durability="sync")
+        return [state.values["files"] for state in graph.get_state_history(THREAD)]
+
+    with PostgresSaver.from_conn_string(postgres_database) as official:
+        official.setup()
+        expected = files_of_each_state(official)
+    assert expected[0] == ["first", "other"]
+    assert files_of_each_state(StatehouseSaver(client)) == expected
+    assert any("files" in channels for channels in skips)
 
 
 @pytest.mark.parametrize("change", ["late write", "erasure"])

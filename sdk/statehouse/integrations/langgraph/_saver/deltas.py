@@ -9,7 +9,7 @@ ancestors; see `skipping.py`.
 from collections.abc import Iterable, Mapping, Set
 from contextlib import suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple
 
 from langgraph.checkpoint.base import get_checkpoint_id
@@ -225,7 +225,7 @@ async def _find(
     """Walk every ancestor up to the seeds of the other channels, and then skip for the `rare`."""
     walk = await _walk(client, codec, graph, target, names, ahead.listing, rare)
     write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
-    writes = _writes_since_seeds(graph, walk, write_rows, names)
+    writes: list[StoredWrite] = []
     if remaining := sorted(rare - walk.seeds.keys()):
         start = walk.records[-1] if walk.records else target
         for name, earlier in (await skipper.histories(start, remaining)).items():
@@ -233,6 +233,7 @@ async def _find(
             walk.restored_at[name] += earlier.restored_at
             if earlier.seed is not None:
                 walk.seeds[name] = earlier.seed
+    writes += _writes_since_seeds(graph, target, walk, write_rows, names)
     return _Found(walk, write_rows, writes, *await _seeds(client, graph, walk, ahead, current))
 
 
@@ -322,15 +323,32 @@ async def _seeds(
 
 
 def _writes_since_seeds(
-    graph: GraphKeys, walk: Ancestors, rows: dict[str, list[Any]], names: list[str]
+    graph: GraphKeys, target: Any, walk: Ancestors, rows: dict[str, list[Any]], names: list[str]
 ) -> list[StoredWrite]:
-    """Return the writes to each channel from its seed's checkpoint on, oldest first."""
+    """Return the writes to each channel from its seed's checkpoint on, oldest first.
+
+    As on PostgreSQL, a seed is the whole value for as long as the channel keeps its version. No
+    step applied a write that precedes the next version: it may belong to another branch.
+    """
+    walked_keys = {record.key for record in walk.records}
+    unreached = {name for name, seed in walk.seeds.items() if seed.key in walked_keys}
     started, writes = set(names).difference(walk.seeds), list[StoredWrite]()
-    for record in reversed(walk.records):
-        started.update([name for name, seed in walk.seeds.items() if seed is record])
+    for record, child in pairwise([*reversed(walk.records), target]):
+        for name in walk.seeds.keys() - started:
+            seed = walk.seeds[name]
+            if seed.key == record.key:
+                unreached.discard(name)
+            if name not in unreached and not _has_same_version(child, seed, name):
+                started.add(name)
         if own_rows := rows[graph.writes(record.value["id"])]:
             writes += [write for write in sorted_writes(own_rows) if write.channel in started]
     return writes
+
+
+def _has_same_version(record: Any, other: Any, channel: str) -> bool:
+    """Return whether two records are known to have the same version of a channel."""
+    version = record.value.get("channel_versions", {}).get(channel)
+    return version is not None and version == other.value.get("channel_versions", {}).get(channel)
 
 
 def _to_cache(
