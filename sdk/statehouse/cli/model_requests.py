@@ -1,10 +1,12 @@
 """The part of `explain` that shows what a thread's model was given, and why a step failed."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from statehouse import Statehouse, conversations
+from statehouse import conversations
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings
@@ -28,6 +30,9 @@ from statehouse.integrations.langgraph._decoder.requests import (
 )
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, WRITES, GraphKeys
 from statehouse.integrations.langgraph._words.model import node_of
+
+if TYPE_CHECKING:
+    from statehouse import Statehouse
 
 _QUESTION_WIDTH: Final = 200
 
