@@ -47,6 +47,8 @@ def delayed_acknowledgement(cluster: ScriptedCluster) -> list[str]:
         cluster.deliver(name, "A")
     assert cluster.is_leader("A")
     write_all(cluster, "A", [f"new{number}" for number in range(6)])
+    # A leader starts a read round every second. B's echo must not be of one that is yet to come.
+    cluster.wait(1.0)
     cluster.heartbeat("A")
     cluster.heartbeat("A")
     cluster.deliver("A", "D")

@@ -138,7 +138,8 @@ def test_the_leader_closes_an_upload_only_once_it_is_idle(log):
         log.submit(submission.upload, user=submission.user)
 
     def poll(clock_lead_us=0):
-        store = SimpleNamespace(view=log.view, now_us=lambda: log.now_us + clock_lead_us)
+        clock = SimpleNamespace(now_us=lambda: log.now_us + clock_lead_us)
+        store = SimpleNamespace(view=log.view, cluster_clock=clock)
         asyncio.run(close_idle_once(SimpleNamespace(is_leader=lambda: True, commit=commit), store))
 
     upload_id = log.begin(user="ada")
