@@ -24,6 +24,8 @@ class State(NamedTuple):
 class CopiedThread(Scene):
     """A thread was copied after its first turn, and each of the two has had one more turn."""
 
+    later_calls = ("replace_original",)
+
     def __init__(self, node, namespace, *, graph):
         super().__init__(node, namespace, erase=True)
         self._graph = graph_of(graph)

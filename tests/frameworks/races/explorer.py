@@ -169,7 +169,11 @@ class Explorer:
     async def try_random(self, rng: random.Random, count):
         """Let up to three calls preempt each other several times, half the time with a fault."""
         call, meets = self.procedure.call, self.procedure.meets
-        traces = {each: (await self.execute(Schedule((each,)))).trace for each in (call, *meets)}
+        traces = {}
+        for each in (call, *meets):
+            is_later = each.__name__ in self.procedure.scene.later_calls
+            undisturbed = Schedule((call, each) if is_later else (each,))
+            traces[each] = (await self.execute(undisturbed)).trace
         commits = sum(request.endswith(":Commit") for request in traces[call])
         for _ in range(count):
             calls = (call, *rng.sample(meets, rng.randint(1, min(len(meets), 2))))

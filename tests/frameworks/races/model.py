@@ -61,6 +61,8 @@ class Scene:
 
     errors: tuple[type[Exception], ...] = ()
     """What its calls may raise besides a `StatehouseError`."""
+    later_calls: tuple[str, ...] = ()
+    """The names of the calls that are rightly refused until the procedure's own call has run."""
 
     def __init__(self, node, namespace, *, erase=False):
         self.node = node
