@@ -45,7 +45,7 @@ from statehouse.integrations.langgraph._saver.cached_rows import (
 )
 from statehouse.integrations.langgraph._saver.reader import check_not_deleted, sorted_writes
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.versions import is_unique
+from statehouse.integrations.langgraph._saver.versions import is_unique, steps_since_update
 from statehouse.integrations.langgraph._saver.writer import is_error_or_interrupt
 
 _STEPS_PER_UPDATE_MIN: Final = 8
@@ -56,6 +56,8 @@ _PROBES: Final = 6
 """The records that one round of the search reads, unless it has more gaps to narrow."""
 _SPARE_KEYS: Final = 10
 """How much longer a listing is than expected, so that a short branch needs no second one."""
+_KEYS_PER_PAGE: Final = 500
+"""A node answers up to 512 rows at once. It reads a longer result again, to stream it."""
 
 
 class CannotSkipError(Exception):
@@ -331,15 +333,22 @@ class Skipper:
         for low, high in gaps:
             stride = math.ceil((high - low) / (1 + max(1, _PROBES // len(gaps))))
             probes.update(keys[low + stride : high : stride])
+            # If this guess is right, the search needs no further round for that update.
+            versions = self.records[keys[high]].value["channel_versions"]
+            updated = high - steps_since_update(versions, channel)
+            probes.update(keys[index] for index in (updated - 1, updated) if low < index < high)
         return probes
 
-    async def _list_records(self, limit: int) -> None:
-        """List the keys of more records, before those that are listed already."""
+    async def _list_records(self, count: int) -> None:
+        """List the keys of up to `count` more records, before those that are listed already."""
         graph = self._graph
-        scan = Scan(graph.thread, graph.checkpoints, limit, True, after=min(self.records))
-        (rows,) = await read_changed(self._client, [(scan, NO_VALUES)])
-        self.records.update({row.key: row for row in rows})
-        self._records_after = rows[-1].key if len(rows) == limit else ""
+        while count > 0 and self._records_after:
+            limit = min(count, _KEYS_PER_PAGE)
+            scan = Scan(graph.thread, graph.checkpoints, limit, True, after=min(self.records))
+            (rows,) = await read_changed(self._client, [(scan, NO_VALUES)])
+            self.records.update({row.key: row for row in rows})
+            self._records_after = rows[-1].key if len(rows) == limit else ""
+            count -= limit
 
     def _id_in(self, record_key: str) -> str:
         return record_key.removeprefix(self._graph.checkpoints)
@@ -373,10 +382,12 @@ class Skipper:
                 rows.setdefault(checkpoint_id, []).append(row)
         return rows, irregular_ids
 
-    async def _scan_writes(self, first: str, last: str, limit: int) -> None:
+    async def _scan_writes(self, first: str, last: str, expected: int) -> None:
         """List the keys of the pending writes, from those with one prefix to those with another."""
         graph, rows, after = self._graph, list[Any](), first
         while after < last or after.startswith(last):
+            remaining = expected - len(rows)
+            limit = remaining if 0 < remaining < _KEYS_PER_PAGE else _KEYS_PER_PAGE
             scan = Scan(graph.thread, graph.all_writes, limit, after=after)
             # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
             target = Get(graph.thread, self._target.key)
@@ -387,7 +398,7 @@ class Skipper:
             rows += page
             if len(page) < limit:
                 break
-            after, limit = page[-1].key, 2 * limit
+            after = page[-1].key
         self.writes = rows
 
     async def _read_writes(
