@@ -422,7 +422,7 @@ def test_a_setting_that_0_11_0_did_not_record_is_not_compared(saver, capsys, mon
     assert "same prompt and tools as in" in explain(capsys, "t")
 
 
-@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 def test_a_new_prompt_is_shown_after_a_tool(statehouse, server, capsys, page, durability):
     def lookup() -> str:
         """Return the order."""
@@ -433,11 +433,13 @@ def test_a_new_prompt_is_shown_after_a_tool(statehouse, server, capsys, page, du
         prompt = f"Returns within {days} days."
         agent = create_agent(server.openai(), [lookup], system_prompt=prompt, checkpointer=saver)
         say(agent, "use lookup", durability=durability)
+    earlier_calls = ["its last recorded call of an earlier run"]
+    if durability == "async":
+        # The call before the tool counts as recorded only once its commit has returned.
+        earlier_calls.append("this node's last recorded call")
+    change = "prompt line 1 was: Returns within 30 days. line 1 now: Returns within 14 days."
     for shown in (explain(capsys, "t"), text_of(page())):
-        assert (
-            "since its last recorded call of an earlier run: prompt"
-            " line 1 was: Returns within 30 days. line 1 now: Returns within 14 days."
-        ) in shown
+        assert any(f"since {earlier}: {change}" in shown for earlier in earlier_calls)
 
 
 @pytest.mark.parametrize("separator", ["\n", " "], ids=["lines", "one long line"])
