@@ -366,6 +366,32 @@ def test_a_restore_names_each_deleted_thread_that_it_brings_back(tmp_path):
         assert "bob's secret" in repr(say(chat(saver), "bob-copy", "later"))
 
 
+def test_a_backup_between_a_deletion_and_its_erasure_keeps_the_copies(tmp_path):
+    live, restored = tmp_path / "live", tmp_path / "restored"
+    backup, log = str(tmp_path / "backup"), str(tmp_path / "erasures.jsonl")
+    with Statehouse(live) as client:
+        saver, shell = StatehouseSaver(client, erase_on_delete=True), Shell(SharedDirectory(live))
+        for thread in ("attached", "detached"):
+            say(chat(saver), thread, f"the secret of {thread}")
+            saver.copy_thread(thread, f"{thread}-copy")
+        saver.copy_thread("attached-copy", "grandchild")
+        saver.prune(["detached"])
+        StatehouseSaver(client).prune(["attached", "attached-copy", "detached"], strategy="delete")
+        shell.output("backup", backup)
+        saver.prune(["attached", "detached"], strategy="delete")
+        shell.output("erasures", log)
+        expected = {copy: history(client, copy) for copy in ("grandchild", "detached-copy")}
+
+    restore = [*DAEMON, "restore", backup, "--erased", log, "--data", restored]
+    warning = subprocess.run(restore, check=True, capture_output=True, text=True).stderr
+    assert re.findall(r"^  default/(.*)", warning, re.MULTILINE) == ["attached"]
+    with Statehouse(restored) as client:
+        assert holders(client, "secret of detached") == {"detached-copy"}
+        StatehouseSaver(client, erase_on_delete=True).delete_thread("attached")
+        assert "attached" not in holders(client, "secret")
+        assert {copy: history(client, copy) for copy in expected} == expected
+
+
 def test_a_copy_that_the_caller_may_not_write_prevents_the_erasure(secure_cluster):
     namespace = uuid4().hex
     grants = Grant(["read"], namespace), Grant(["write", "erase"], namespace, "t")
