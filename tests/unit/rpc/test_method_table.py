@@ -271,3 +271,19 @@ def test_each_method_must_be_declared_exactly_once():
 def test_a_range_read_whose_request_lacks_a_field_is_not_declared():
     with pytest.raises(ValueError, match=r"ListAgentsRequest lacks .*'verified'.*copy them"):
         MethodSpec(V2["ListAgents"][1], Mock(), None, Mock(), rows=Mock())
+
+
+def test_every_read_has_a_consistency():
+    """Start-up recognizes a read by its fields, so it misses one that has none of them."""
+    exempt = WRITES | {"GetIdempotencyKey", "WaitForLease", "Verify"}
+    lacking = [
+        method.request.DESCRIPTOR.name
+        for name, (service, method) in V2.items()
+        if service != "cluster"
+        and name not in exempt
+        and "consistency" not in method.request.DESCRIPTOR.fields_by_name
+    ]
+    assert lacking == [], (
+        "copy `consistency` and `at_least` from ScanRequest in proto/, or exempt the method here if"
+        " it opens no view for its request"
+    )
