@@ -330,7 +330,8 @@ def test_one_old_write_costs_only_a_list_of_keys(client, monkeypatch, durability
     cold = agent(StatehouseSaver(client))
     calls, values, size_bytes = cost_of(lambda: cold.get_state(THREAD))
     assert len(cold.get_state(THREAD).values["files"]) == 1
-    assert calls <= 12
+    # The search's first guess is right only if each step has a checkpoint.
+    assert calls <= (8 if durability == "sync" else 12)
     assert values < 50
     assert size_bytes < 200 * len(rows) + 120_000
 
