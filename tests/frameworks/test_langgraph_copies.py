@@ -7,7 +7,6 @@ import subprocess
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from secrets import token_hex
 from uuid import uuid4
 
 import pytest
@@ -30,6 +29,7 @@ from tests.frameworks.langgraph_support import chat, two_steps, with_deltas
 from tests.frameworks.model_requests_support import bot, recorded, texts_of
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
+from tests.helpers.markers import random_letters
 from tests.helpers.shell import Shell
 
 pytestmark = pytest.mark.extended
@@ -280,8 +280,9 @@ def test_forget_erases_a_detached_copy_and_its_requests(client, is_known_when_co
 
 
 def test_erasing_a_thread_and_then_its_copies_leaves_nothing_on_the_disk(tmp_path):
-    # A file is compressed, so a marker is searchable there only if it is unlike everything else.
-    markers = {name: token_hex(24) for name in ("shared", "t", "copy", "second", "user", "other")}
+    markers = {
+        name: random_letters() for name in ("shared", "t", "copy", "second", "user", "other")
+    }
 
     def on_disk():
         # This waits until the node has cleared its disk of all earlier erasures too.
@@ -291,7 +292,13 @@ def test_erasing_a_thread_and_then_its_copies_leaves_nothing_on_the_disk(tmp_pat
         for path in filter(Path.is_file, tmp_path.rglob("*")):
             with suppress(FileNotFoundError):
                 data += path.read_bytes()
-        return {name for name, marker in markers.items() if marker.encode() in data}
+        # Compression may replace a marker's first or last letters, along with the bytes beside
+        # them. So any part of it counts.
+        return {
+            name
+            for name, marker in markers.items()
+            if any(marker[start : start + 12].encode() in data for start in (0, 10, 20))
+        }
 
     with LocalCluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         saver = StatehouseSaver(client, erase_on_delete=True, record_requests=True)
