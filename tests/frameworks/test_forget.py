@@ -51,7 +51,7 @@ from statehouse import (
 from statehouse import _memories as memories
 from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
-from tests.helpers.markers import random_letters
+from tests.helpers.markers import contains_marker, random_letters
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
 
@@ -138,7 +138,7 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         found = []
         for path in filter(lambda path: path.is_file(), tmp_path.rglob("*")):
             with suppress(FileNotFoundError):
-                found += [path] if text.encode() in path.read_bytes() else []
+                found += [path] if contains_marker(path.read_bytes(), text) else []
         return found
 
     with LocalCluster(tmp_path, nodes=1) as cluster, cluster.client() as client:

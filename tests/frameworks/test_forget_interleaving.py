@@ -25,6 +25,7 @@ from statehouse.testing import LocalCluster
 
 from statehouse import ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
+from tests.helpers.markers import contains_marker
 from tests.helpers.waiting import eventually
 
 FIRST, LAST = map(int, os.environ.get("FENCE_SEEDS", "0-2").split("-"))
@@ -213,7 +214,7 @@ class World:
         for path in directory.rglob("*"):
             with suppress(FileNotFoundError, IsADirectoryError):
                 files += path.read_bytes() if path.is_file() else b""
-        assert {marker for marker in self.erased if marker.encode() in files} == set()
+        assert {marker for marker in self.erased if contains_marker(files, marker)} == set()
         return files
 
 
@@ -245,4 +246,4 @@ def test_erased_markers_stay_erased_and_the_others_stay_intact(tmp_path, seed):
             for turn in world.running:
                 turn.release.set()
         files = world.check(tmp_path)
-        assert world.turns[-1].message.encode() in files, "the search of the files finds nothing"
+        assert contains_marker(files, world.turns[-1].message), "the search finds nothing"

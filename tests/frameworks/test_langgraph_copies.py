@@ -29,7 +29,7 @@ from tests.frameworks.langgraph_support import chat, two_steps, with_deltas
 from tests.frameworks.model_requests_support import bot, recorded, texts_of
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
-from tests.helpers.markers import random_letters
+from tests.helpers.markers import contains_marker, random_letters
 from tests.helpers.shell import Shell
 
 pytestmark = pytest.mark.extended
@@ -292,13 +292,7 @@ def test_erasing_a_thread_and_then_its_copies_leaves_nothing_on_the_disk(tmp_pat
         for path in filter(Path.is_file, tmp_path.rglob("*")):
             with suppress(FileNotFoundError):
                 data += path.read_bytes()
-        # Compression may replace a marker's first or last letters, along with the bytes beside
-        # them. So any part of it counts.
-        return {
-            name
-            for name, marker in markers.items()
-            if any(marker[start : start + 12].encode() in data for start in (0, 10, 20))
-        }
+        return {name for name, marker in markers.items() if contains_marker(data, marker)}
 
     with LocalCluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         saver = StatehouseSaver(client, erase_on_delete=True, record_requests=True)

@@ -38,11 +38,12 @@ def client(url):
 
 @pytest.fixture
 def skips(monkeypatch):
-    """Skip even a few steps. The list gets the channels of each load that did so."""
+    """Skip even a few steps, and list small pages. Return the channels of each skipping load."""
     monkeypatch.setattr(skipping, "_SKIPPED_STEPS_MIN", 1)
     monkeypatch.setattr(skipping, "_STEPS_PER_UPDATE_MIN", 2)
     monkeypatch.setattr(skipping, "_SPARE_KEYS", 1)
     monkeypatch.setattr(skipping, "_PROBES", 2)
+    monkeypatch.setattr(skipping, "_KEYS_PER_PAGE", 20)
     skipped, histories = [], skipping.Skipper.histories
 
     async def recording(self, start, channels):
