@@ -473,7 +473,8 @@ def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
     with open(draft, "xb", opener=_open_or_create) as new:
         # If root runs the command by hand, the follower must still be able to open the file.
         wanted, actual = os.fstat(old.fileno()), os.fstat(new.fileno())
-        if (wanted.st_uid, wanted.st_gid) != (actual.st_uid, actual.st_gid):
+        has_other_owner = (wanted.st_uid, wanted.st_gid) != (actual.st_uid, actual.st_gid)
+        if has_other_owner and hasattr(os, "fchown"):
             os.fchown(new.fileno(), wanted.st_uid, wanted.st_gid)
         shutil.copystat(old.name, draft)
         previous = ""
