@@ -342,10 +342,13 @@ class Scenario:
 
     def roll_back(self, thread):
         run_id, latest_id = f"run-{next(self.numbers)}", max(self.stored_ids(thread))
+        earlier_writes = dict(self.mirror.writes[thread, "", latest_id])
         self.turn(thread, run_id=run_id)
         erases = self.rng.random() < 0.5
         (self.eraser if erases else self.workers[0].checkpointer).delete_for_runs([run_id])
         self.drop_from_mirror(thread, after=latest_id)
+        # With `durability="exit"`, a run stores writes with the checkpoint that it started from.
+        self.mirror.writes[thread, "", latest_id] = earlier_writes
 
     def trim(self, _thread):
         self.may_lose_history = True
