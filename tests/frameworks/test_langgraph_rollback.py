@@ -11,8 +11,9 @@ import pytest
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
+from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._format.layout import WRITES, GraphKeys
 from statehouse.integrations.langgraph._saver import saver as saver_module
 
 from statehouse import InvalidRequestError, Statehouse, conversations
@@ -82,6 +83,39 @@ def test_a_run_without_checkpoints_is_not_undone_once_another_has_followed(saver
         app.invoke(Command(resume=answer), run(answer))
     saver.delete_for_runs(["start", "one"])
     assert questions(app) == [2]
+
+
+def test_a_run_whose_checkpoint_was_rejected_does_not_block_a_rollback(client, saver, monkeypatch):
+    app = with_deltas(saver)
+    say(app, "one", "two")
+    before = list(app.get_state_history(THREAD))
+    say(app, "three", "four")
+    load = saver.get_delta_channel_history
+
+    def load_then_roll_back(**arguments):
+        history = load(**arguments)
+        StatehouseSaver(client).delete_for_runs(["four"])
+        return history
+
+    with monkeypatch.context() as patch:
+        patch.setattr(saver, "get_delta_channel_history", load_then_roll_back)
+        with pytest.raises(LostValueError):
+            say(app, "rejected")
+    stored = [each.key for event in client.replay(run_id="rejected") for each in event.operations]
+    assert stored
+    assert all(key.startswith(WRITES) for key in stored)
+
+    saver.delete_for_runs(["three"])
+    assert list(app.get_state_history(THREAD)) == before
+
+
+def test_a_run_without_checkpoints_still_counts_after_its_answer_was_pruned(saver):
+    app = form(saver)
+    say(app, "one", "two")
+    app.invoke(Command(resume="Ada"), run("answer"))
+    say(app, "three")
+    saver.delete_for_runs(["two"])
+    assert_refused(saver, ["two", "three"])
 
 
 def test_a_prune_still_counts_after_the_run_before_it_was_rolled_back(saver):

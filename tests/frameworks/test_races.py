@@ -4,10 +4,11 @@ test_races_table.py has all procedures. See docs/testing.md#crashes-and-races-of
 """
 
 import pytest
+from statehouse.errors import LostValueError
 
 from tests.frameworks.races.explorer import Procedure, exploring
 from tests.frameworks.races.model import Call, Scene, markers, unchanged
-from tests.frameworks.races.scheduler import Fault, Schedule
+from tests.frameworks.races.scheduler import Fault, Schedule, Slice
 from tests.frameworks.races.threads import Thread
 
 
@@ -16,6 +17,17 @@ async def test_rollback_beside_the_next_turn_keeps_a_delta_thread():
     async with exploring(rollback) as explorer:
         await explorer.try_preemptions(Thread.rollback, by=Thread.turn)
     assert len(explorer.trials) > 5
+
+
+async def test_repeat_finishes_a_rollback_that_has_made_the_next_turn_fail():
+    options = {"graph": "no_snapshot", "small_batches": True}
+    calls = (Thread.rollback, Thread.turn, Thread.rollback)
+    # The turn loads the thread, and goes on after the first of the rollback's commits.
+    schedule = Schedule(calls, (Slice(1, requests=2),), Fault.LOST_RESPONSE, faulty_commit=1)
+    async with exploring(Procedure(Thread, Thread.rollback, [Thread.turn], options)) as explorer:
+        turn, _, repeat = (await explorer.execute(schedule)).outcomes
+    assert isinstance(turn.error, LostValueError)
+    assert repeat.has_succeeded
 
 
 @pytest.mark.extended

@@ -60,7 +60,7 @@ async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int)
         TrimmedError: Retention has trimmed it, or the commits that lead back to it.
     """
     events = await _events_since(client, thread, runs, start)
-    undone = _last_commits(events, runs)
+    undone = await _last_commits(client, thread, events, runs)
     if not undone:
         return Change()
     first = undone[0]
@@ -117,7 +117,7 @@ async def _events_since(
     try:
         return await read(start)
     except TrimmedError:
-        if _last_commits(await read(None), runs):
+        if await _last_commits(client, thread, await read(None), runs):
             raise
         return []
 
@@ -138,7 +138,9 @@ def _turn_order(event: ReplayEvent) -> tuple[bool, str]:
     return False, max(key.rpartition("/")[2] for key in checkpoints)
 
 
-def _last_commits(events: list[ReplayEvent], runs: set[str]) -> list[ReplayEvent]:
+async def _last_commits(
+    client: AsyncStatehouse, thread: str, events: list[ReplayEvent], runs: set[str]
+) -> list[ReplayEvent]:
     """Return the runs' commits that no other turn has followed, oldest first."""
     undone: list[ReplayEvent] = []
     newest_first = reversed(events)
@@ -153,6 +155,8 @@ def _last_commits(events: list[ReplayEvent], runs: set[str]) -> list[ReplayEvent
             continue
         elif metadata.run_id in runs or _is_unnamed_write(event):
             undone.append(event)
+        elif await _is_write_without_checkpoint(client, thread, event):
+            continue
         else:
             break
     # Writes without a run id that precede the runs' first commit belong to the run before them.
@@ -166,8 +170,27 @@ def _is_unnamed_write(event: ReplayEvent) -> bool:
 
     Clients up to 0.12.0 and LangGraph.js store all of them so. They count for the preceding run.
     """
-    has_checkpoint = any(operation.key.startswith(CHECKPOINTS) for operation in event.operations)
-    return not event.metadata.run_id and not has_checkpoint
+    return not event.metadata.run_id and not _has_checkpoint(event)
+
+
+async def _is_write_without_checkpoint(
+    client: AsyncStatehouse, thread: str, event: ReplayEvent
+) -> bool:
+    """Return whether a commit has only pending writes, which are stored without their checkpoint.
+
+    LangGraph cannot see those, so their run has not followed any other. A run leaves them if it
+    loads the thread just before a rollback: its checkpoint is rejected, but its first task is not.
+    """
+    if _has_checkpoint(event):
+        return False
+    writes = {operation.key for operation in visible_operations(event)}
+    checkpoints = {checkpoint_key_of(key) for key in writes}
+    # Writes that are gone too were pruned with their checkpoint, so their run still counts.
+    return await existing(client, thread, writes | checkpoints) == writes
+
+
+def _has_checkpoint(event: ReplayEvent) -> bool:
+    return any(operation.key.startswith(CHECKPOINTS) for operation in event.operations)
 
 
 # -- What was there before
