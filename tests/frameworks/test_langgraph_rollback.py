@@ -13,13 +13,13 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._format.layout import WRITES, GraphKeys
+from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._saver import saver as saver_module
 
 from statehouse import InvalidRequestError, Statehouse, conversations
 from tests.frameworks import importing_support
 from tests.frameworks.expiry_support import retention_runner
-from tests.frameworks.langgraph_support import THREAD, Log, two_steps, with_deltas
+from tests.frameworks.langgraph_support import THREAD, Deltas, Log, two_steps, with_deltas
 from tests.frameworks.listing_support import assert_constant, count_reads
 
 
@@ -85,28 +85,52 @@ def test_a_run_without_checkpoints_is_not_undone_once_another_has_followed(saver
     assert questions(app) == [2]
 
 
-def test_a_run_whose_checkpoint_was_rejected_does_not_block_a_rollback(client, saver, monkeypatch):
-    app = with_deltas(saver)
-    say(app, "one", "two")
-    before = list(app.get_state_history(THREAD))
-    say(app, "three", "four")
-    load = saver.get_delta_channel_history
+def with_subgraph_call(saver):
+    inner = two_steps(None)
+
+    def answer(state):
+        inner.invoke({"log": state["log"][-1:]})
+        return {"log": ["answer"]}
+
+    return StateGraph(Deltas).add_node(answer).add_edge(START, "answer").compile(saver)
+
+
+def fail_beside_a_rollback(client, app, monkeypatch, *, text, rolled_back):
+    """Start a turn, and roll back the run before it just after it has loaded the thread."""
+    load = app.checkpointer.get_delta_channel_history
 
     def load_then_roll_back(**arguments):
         history = load(**arguments)
-        StatehouseSaver(client).delete_for_runs(["four"])
+        StatehouseSaver(client).delete_for_runs([rolled_back])
         return history
 
     with monkeypatch.context() as patch:
-        patch.setattr(saver, "get_delta_channel_history", load_then_roll_back)
+        patch.setattr(app.checkpointer, "get_delta_channel_history", load_then_roll_back)
         with pytest.raises(LostValueError):
-            say(app, "rejected")
-    stored = [each.key for event in client.replay(run_id="rejected") for each in event.operations]
-    assert stored
-    assert all(key.startswith(WRITES) for key in stored)
+            app.invoke({"log": [text]}, run("failed"))
+
+
+@pytest.mark.parametrize("make", [with_deltas, with_subgraph_call])
+def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, monkeypatch, make):
+    def is_stored(text):
+        operations = (operation for event in client.replay() for operation in event.operations)
+        return any(text in repr(operation.value) for operation in operations)
+
+    saver = StatehouseSaver(client, erase_on_delete=True)
+    app = make(saver)
+    say(app, "one", "two")
+    history, checkpoints = list(app.get_state_history(THREAD)), list(saver.list(THREAD))
+    say(app, "three", "four")
+    fail_beside_a_rollback(client, app, monkeypatch, text="my secret", rolled_back="four")
 
     saver.delete_for_runs(["three"])
-    assert list(app.get_state_history(THREAD)) == before
+    assert list(app.get_state_history(THREAD)) == history
+
+    # What the failed turn has left is deleted only with its own run.
+    assert is_stored("my secret")
+    saver.delete_for_runs(["failed"])
+    assert not is_stored("my secret")
+    assert list(saver.list(THREAD)) == checkpoints
 
 
 def test_a_run_without_checkpoints_still_counts_after_its_answer_was_pruned(saver):
@@ -114,7 +138,8 @@ def test_a_run_without_checkpoints_still_counts_after_its_answer_was_pruned(save
     say(app, "one", "two")
     app.invoke(Command(resume="Ada"), run("answer"))
     say(app, "three")
-    saver.delete_for_runs(["two"])
+    saver.delete_for_runs(["two"])  # Prunes the checkpoint that has the answer.
+    # The rollback must stop at the run "answer", whose state is gone, and not go on to undo "two".
     assert_refused(saver, ["two", "three"])
 
 

@@ -27,7 +27,7 @@ async def test_repeat_finishes_a_rollback_that_has_made_the_next_turn_fail():
     async with exploring(Procedure(Thread, Thread.rollback, [Thread.turn], options)) as explorer:
         turn, _, repeat = (await explorer.execute(schedule)).outcomes
     assert isinstance(turn.error, LostValueError)
-    assert repeat.has_succeeded
+    assert repeat.has_succeeded  # The explorer has checked that the run is gone then.
 
 
 @pytest.mark.extended

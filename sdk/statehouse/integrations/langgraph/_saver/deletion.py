@@ -42,10 +42,12 @@ from statehouse.integrations.langgraph._format.layout import (
     UNDONE_FROM,
     WRITES,
     GraphKeys,
+    checkpoint_key_of,
 )
 from statehouse.integrations.langgraph._saver import rewind, unlisted_deltas
 from statehouse.integrations.langgraph._saver.erasure import erase_deleted
 from statehouse.integrations.langgraph._saver.origins import origins_of
+from statehouse.integrations.langgraph._saver.orphans import caller_of, existing, orphans_among
 from statehouse.integrations.langgraph._saver.reader import (
     ancestors,
     following_rewrites,
@@ -162,8 +164,8 @@ async def delete_for_runs(
     # A thread's runs go together. One by one, a run would be kept for the sake of the next one.
     for thread, runs in (await _find_runs(client, run_ids)).items():
         choices = [
-            partial(rewind.plan, client, thread, runs.ids, runs.start),
-            partial(_unneeded_of_runs, client, codec, thread, runs.checkpoints),
+            partial(rewind.plan, client, codec, thread, runs.ids, runs.start),
+            partial(_unneeded_of_runs, client, codec, thread, runs.keys),
         ]
         first, *others = sorted(runs.ids)
         cause = f"run {first} and {len(others)} more" if others else f"run {first}"
@@ -172,11 +174,12 @@ async def delete_for_runs(
 
 @dataclass(slots=True)
 class _Runs:
-    """Some runs of one thread: their first commit_ts, their ids and their checkpoints' keys."""
+    """Some runs of one thread: their first commit_ts, and their ids."""
 
     start: int
     ids: set[str] = field(default_factory=set)
-    checkpoints: set[str] = field(default_factory=set)
+    keys: set[str] = field(default_factory=set)
+    """Those of their checkpoints and pending writes."""
 
 
 async def _find_runs(client: AsyncStatehouse, run_ids: Iterable[str]) -> dict[str, _Runs]:
@@ -189,19 +192,31 @@ async def _find_runs(client: AsyncStatehouse, run_ids: Iterable[str]) -> dict[st
                 runs = found.setdefault(operation.agent_id, _Runs(event.commit_ts))
                 runs.start = min(runs.start, event.commit_ts)
                 runs.ids.add(run_id)
-                if operation.key.startswith(CHECKPOINTS):
-                    runs.checkpoints.add(operation.key)
+                runs.keys.add(operation.key)
     return found
 
 
 async def _unneeded_of_runs(
     client: AsyncStatehouse, codec: Codec, thread: str, run_keys: set[str]
 ) -> Change:
-    """Choose those of some runs' checkpoints that a prune would delete, and no other one needs."""
+    """Choose what remains of some runs after a rewind: unneeded checkpoints, and orphans."""
     # This verified read also covers the thread's events, which the replay did not verify.
-    if not await rewind.existing(client, thread, run_keys):
-        return Change()
-    to_delete = run_keys & (await _unneeded_by_latest(client, codec, thread)).checkpoints
+    stored = await existing(client, thread, run_keys)
+    orphans = await orphans_among(client, codec, thread, stored)
+    checkpoints = {key for key in stored if key.startswith(CHECKPOINTS)}
+    to_delete = checkpoints & orphans
+    to_delete |= await _unneeded_among(client, codec, thread, checkpoints - orphans)
+    writes = [key for key in sorted(orphans) if checkpoint_key_of(key) not in to_delete]
+    return Change(to_delete, dict.fromkeys(writes))
+
+
+async def _unneeded_among(
+    client: AsyncStatehouse, codec: Codec, thread: str, checkpoints: set[str]
+) -> set[str]:
+    """Return those of these checkpoints that a prune would delete, and no other one needs."""
+    if not checkpoints:
+        return set()
+    to_delete = checkpoints & (await _unneeded_by_latest(client, codec, thread)).checkpoints
     records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
     retained = set[str]()
     for record in records:
@@ -209,7 +224,7 @@ async def _unneeded_of_runs(
         parent = graph.checkpoint(record.value["parent"] or "-")
         if parent in to_delete and record.key not in to_delete:
             retained |= await _dependencies(client, codec, graph, record)
-    return Change(to_delete - retained)
+    return to_delete - retained
 
 
 async def prune(
@@ -233,16 +248,9 @@ async def _unneeded_by_latest(client: AsyncStatehouse, codec: Codec, thread: str
         record: Any = await client.get_state(thread, newest[graph])
         if not record.exists:
             continue
-        # A per-call subgraph has a task id in its namespace. One with its own memory does not.
-        is_subgraph_call = ":" in graph.named(record.value.get("names")).ns
-        caller = (codec.metadata(record.value["metadata"]).get("parents") or {}).get("")
+        caller = caller_of(codec, thread, record)
         # LangGraph commits in the background, so a running call's caller may not be stored yet.
-        if (
-            is_subgraph_call
-            and caller
-            and (key := root.checkpoint(caller)) in keys
-            and key not in retained
-        ):
+        if caller in keys and caller not in retained:
             continue
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
     return Change(set(keys) - retained)

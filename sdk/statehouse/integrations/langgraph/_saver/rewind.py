@@ -7,7 +7,7 @@ never happened, whatever they did. Channels need no restoring, because a checkpo
 its own commit. See docs/design/integrations.md#rolling-back-a-run.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -17,7 +17,6 @@ from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse.conversations._decoding.tagging import STATUS
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import AgentNotFoundError, LostValueError, TrimmedError
-from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
@@ -26,6 +25,8 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     checkpoint_key_of,
 )
+from statehouse.integrations.langgraph._saver.orphans import existing, orphans_among
+from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.models.events import Operation
 
 DELETED_BY: Final = "deleted by "
@@ -34,7 +35,7 @@ DELETED_BY: Final = "deleted by "
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a deletion does to a thread. Only a rewind has more than `checkpoints`.
+    """What a deletion does to a thread. Only a rewind has `undone_from` and `status`.
 
     Attributes:
         checkpoints: The keys of the checkpoints to delete, with their pending writes.
@@ -49,7 +50,9 @@ class Change:
     status: list[str] | None = None
 
 
-async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int) -> Change:
+async def plan(
+    client: AsyncStatehouse, codec: Codec, thread: str, runs: set[str], start: int
+) -> Change:
     """Return the change that undoes these runs' commits, back to the last commit of another run.
 
     The change is empty if another run has followed them. `start` is their first commit in the
@@ -59,8 +62,8 @@ async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int)
         LostValueError: The state before them was pruned or erased.
         TrimmedError: Retention has trimmed it, or the commits that lead back to it.
     """
-    events = await _events_since(client, thread, runs, start)
-    undone = await _last_commits(client, thread, events, runs)
+    events = await _events_since(client, codec, thread, runs, start)
+    undone = await _last_commits(client, codec, thread, events, runs)
     if not undone:
         return Change()
     first = undone[0]
@@ -82,20 +85,11 @@ async def plan(client: AsyncStatehouse, thread: str, runs: set[str], start: int)
     return Change(checkpoints, writes, first.commit_ts, status)
 
 
-async def existing(client: AsyncStatehouse, thread: str, keys: Iterable[str]) -> set[str]:
-    """Return those of a thread's keys that have a value."""
-    found = set[str]()
-    for batch in batches(keys, len):
-        rows = await client.get_many(thread, batch, preview_bytes=0)
-        found.update(key for key, row in rows.items() if row.exists)
-    return found
-
-
 # -- Which commits to undo
 
 
 async def _events_since(
-    client: AsyncStatehouse, thread: str, runs: set[str], start: int
+    client: AsyncStatehouse, codec: Codec, thread: str, runs: set[str], start: int
 ) -> list[ReplayEvent]:
     """Return the commits of checkpoints and pending writes from `start` on, in the turns' order.
 
@@ -117,7 +111,7 @@ async def _events_since(
     try:
         return await read(start)
     except TrimmedError:
-        if await _last_commits(client, thread, await read(None), runs):
+        if await _last_commits(client, codec, thread, await read(None), runs):
             raise
         return []
 
@@ -139,7 +133,7 @@ def _turn_order(event: ReplayEvent) -> tuple[bool, str]:
 
 
 async def _last_commits(
-    client: AsyncStatehouse, thread: str, events: list[ReplayEvent], runs: set[str]
+    client: AsyncStatehouse, codec: Codec, thread: str, events: list[ReplayEvent], runs: set[str]
 ) -> list[ReplayEvent]:
     """Return the runs' commits that no other turn has followed, oldest first."""
     undone: list[ReplayEvent] = []
@@ -155,8 +149,8 @@ async def _last_commits(
             continue
         elif metadata.run_id in runs or _is_unnamed_write(event):
             undone.append(event)
-        elif await _is_write_without_checkpoint(client, thread, event):
-            continue
+        elif await _has_only_orphans(client, codec, thread, event):
+            continue  # LangGraph cannot see this commit, so it has not continued the thread.
         else:
             break
     # Writes without a run id that precede the runs' first commit belong to the run before them.
@@ -170,27 +164,17 @@ def _is_unnamed_write(event: ReplayEvent) -> bool:
 
     Clients up to 0.12.0 and LangGraph.js store all of them so. They count for the preceding run.
     """
-    return not event.metadata.run_id and not _has_checkpoint(event)
+    has_checkpoint = any(operation.key.startswith(CHECKPOINTS) for operation in event.operations)
+    return not event.metadata.run_id and not has_checkpoint
 
 
-async def _is_write_without_checkpoint(
-    client: AsyncStatehouse, thread: str, event: ReplayEvent
+async def _has_only_orphans(
+    client: AsyncStatehouse, codec: Codec, thread: str, event: ReplayEvent
 ) -> bool:
-    """Return whether a commit has only pending writes, which are stored without their checkpoint.
-
-    LangGraph cannot see those, so their run has not followed any other. A run leaves them if it
-    loads the thread just before a rollback: its checkpoint is rejected, but its first task is not.
-    """
-    if _has_checkpoint(event):
-        return False
-    writes = {operation.key for operation in visible_operations(event)}
-    checkpoints = {checkpoint_key_of(key) for key in writes}
-    # Writes that are gone too were pruned with their checkpoint, so their run still counts.
-    return await existing(client, thread, writes | checkpoints) == writes
-
-
-def _has_checkpoint(event: ReplayEvent) -> bool:
-    return any(operation.key.startswith(CHECKPOINTS) for operation in event.operations)
+    keys = {operation.key for operation in visible_operations(event)}
+    # A key that was pruned is no orphan: its commit did continue the thread.
+    stored = await existing(client, thread, keys)
+    return stored == keys and await orphans_among(client, codec, thread, stored) == keys
 
 
 # -- What was there before
