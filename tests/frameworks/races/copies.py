@@ -140,7 +140,9 @@ class CopiedThread(Scene):
 
     def _copying(self, source, target):
         def step(state, _result):
-            if not getattr(state, target):
+            if not getattr(state, source):
+                yield state  # There is nothing to copy, so the target need not be free.
+            elif not getattr(state, target):
                 yield state._replace(**{target: getattr(state, source)})
 
         return Call(lambda: self._saver().acopy_thread(source, target), step, is_repeatable=False)

@@ -99,10 +99,19 @@ class Customer(Scene):
         return Call(run, fork, is_repeatable=False)
 
     def _turn(self, user, name):
-        def step(state, loaded):
-            return [state._replace(chat=(*state.chat, name))] if loaded == state.chat else []
+        def load(state, loaded):
+            if loaded == state.chat:
+                yield Then(state, appending_after(state.chat))
 
-        return Call(lambda: self._append("chat", user, name), step, is_repeatable=False)
+        def appending_after(loaded):
+            def step(state, _result):
+                # Another turn may have appended since the load, but nothing may have been erased.
+                if state.chat[: len(loaded)] == loaded:
+                    yield state._replace(chat=(*state.chat, name))
+
+            return step
+
+        return Call(lambda: self._append("chat", user, name), load, is_repeatable=False)
 
     async def _append(self, chat_id, user, *names):
         chat = AsyncChat(chat_id, self.client, metadata={"user_id": user})

@@ -176,7 +176,7 @@ class Explorer:
             traces[each] = (await self.execute(undisturbed)).trace
         commits = sum(request.endswith(":Commit") for request in traces[call])
         for _ in range(count):
-            calls = (call, *rng.sample(meets, rng.randint(1, min(len(meets), 2))))
+            calls = (call, *self._choose_others(rng))
             slices, index = [], None
             for _ in range(rng.randint(2, 5)):
                 index = rng.choice([each for each in range(len(calls)) if each != index])
@@ -222,6 +222,14 @@ class Explorer:
             if not execution.outcomes[0].has_met_fault:
                 assert commit > 1, f"{self.procedure} has made no commit: {self.trials[-1]}"
                 return
+
+    def _choose_others(self, rng):
+        """Return one or two of the calls that the procedure meets."""
+        meets, exclusive = self.procedure.meets, self.procedure.scene.exclusive_calls
+        others = rng.sample(meets, rng.randint(1, min(len(meets), 2)))
+        if all(each.__name__ in exclusive for each in others):
+            return others[:1]
+        return others
 
     def _repeat(self):
         """Return the calls with which an application follows a failure of the procedure."""

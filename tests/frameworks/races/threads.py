@@ -85,6 +85,10 @@ class State(NamedTuple):
 class Thread(Scene):
     """Each call has a saver of its own, as if it ran in another process."""
 
+    # If these overlap, LangGraph decides which writes a DeltaChannel replays, which the model does
+    # not describe. test_langgraph_two_writers.py compares that with the PostgreSQL saver.
+    exclusive_calls = ("turn", "update_state")
+
     def __init__(
         self, node, namespace, *, graph, durability="sync", erase=False, small_batches=False
     ):
