@@ -115,7 +115,11 @@ class CopiedThread(Scene):
         def step(state, _result):
             return [state._replace(copy=())]
 
-        return Call(lambda: self._saver().adelete_thread("copy"), step, ["q3", "a3"])
+        def erases(_result, state):
+            """Only the copy had the third turn, unless it has been copied itself."""
+            return {"q3", "a3"}.difference(state.original, state.new_copy)
+
+        return Call(lambda: self._saver().adelete_thread("copy"), step, erases)
 
     def replace_copy(self):
         """Delete the copy without erasing it, and give its id to a new one."""

@@ -51,6 +51,8 @@ class Call:
     """Whether a caller may make the same call again after any failure, which then finishes it."""
     reports_its_effect: bool = False
     """Whether an error that invites a retry promises that the call has changed nothing."""
+    late_errors: tuple[type[Exception], ...] = ()
+    """The errors that it may raise although its last step has happened."""
 
 
 class Scene:
@@ -121,7 +123,7 @@ class Outcome:
     @property
     def may_be_complete(self):
         """Whether its last step may have happened. A call that refuses must not have got so far."""
-        if self.error is None:
+        if self.error is None or isinstance(self.error, self.call.late_errors):
             return True
         invites_retry = isinstance(self.error, UnavailableError | TransactionAbortedError)
         return self.has_met_fault and not (invites_retry and self.call.reports_its_effect)

@@ -10,6 +10,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
+from statehouse.errors import ThreadDeletedError
 from statehouse.integrations.langgraph import StatehouseSaver, acorrect_threads
 from statehouse.integrations.langgraph._saver import deletion
 
@@ -137,7 +138,11 @@ class Thread(Scene):
         def load(state, _result):
             return [Then(state, _answering(start, "4")) for start in self._starts_of(state)]
 
-        return Call(lambda: self._ask(self._writer, "4"), load, is_repeatable=False)
+        def run():
+            return self._ask(self._writer, "4")
+
+        # Readers see the answer as a pending write, and a deletion may refuse the checkpoint next.
+        return Call(run, load, is_repeatable=False, late_errors=(ThreadDeletedError,))
 
     def get_state(self):
         async def run():
