@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.12.0"
-RELEASE_COMMIT: Final = "72c21950"
+RELEASE: Final = "0.13.0"
+RELEASE_COMMIT: Final = "666d5dc0"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
