@@ -332,6 +332,19 @@ def deep_research(saver, model):
     return builder.compile(checkpointer=saver)
 
 
+def test_words_that_only_a_request_had_are_not_called_missing(saver, server, follow):
+    model = server.openai()
+
+    def answer(state):
+        return {"messages": [model.invoke([SystemMessage("Offer a voucher."), *state["messages"]])]}
+
+    say(chain(MessagesState, answer).compile(checkpointer=saver), "My parcel is late.")
+    followed = follow("voucher")
+    assert verdicts(followed) == [("answer", "yes", False)]
+    assert followed["notices"][0].startswith("A model was given these words, but no step")
+    assert follow("refund")["notices"][0].startswith("These words were not found")
+
+
 def test_the_brief_lost_the_budget(saver, server, follow, capsys):
     say(deep_research(saver, server.openai()), "A laptop for travel, under 900 euros.")
     followed = follow("900 euros")
