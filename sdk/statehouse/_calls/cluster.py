@@ -13,7 +13,7 @@ from statehouse._calls import reads
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
 from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
-from statehouse._transport.failure import FailedAttempt
+from statehouse._transport.failure import FailedAttempt, without_url_advice
 from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
 from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
@@ -85,15 +85,17 @@ async def health(session: Session) -> str:
             if is_serving and not node.problem:
                 return "ok"
             responded = True
-            leader = node.leader_name or "no leader"
+            leader = node.leader_name or "no leader: is a quorum of nodes running?"
             state = (
                 f"not ready: {node.problem}"
                 if is_serving
                 else f"{node.lifecycle} and reports {leader}"
             )
             reasons.append(f"{address} is {state}")
-        if not responded or time.monotonic() >= deadline_s:
+        if not responded:
             raise ConnectionError(_join_errors(reasons))
+        if time.monotonic() >= deadline_s:
+            raise ConnectionError(_join_errors([without_url_advice(text) for text in reasons]))
         await session.sleep(HEALTH_PAUSE_S)
 
 

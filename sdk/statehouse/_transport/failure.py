@@ -2,8 +2,16 @@
 
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum
+from typing import Final
 
 from statehouse.errors import StatehouseError
+
+WRONG_URL_ADVICE: Final = "is statehoused running there, and is STATEHOUSE_URL correct?"
+
+
+def without_url_advice(message: str) -> str:
+    """Drop the doubt about the URL from a connection error, because another node responds."""
+    return message.partition(f"; {WRONG_URL_ADVICE}")[0]
 
 
 class Certainty(Enum):
@@ -24,6 +32,8 @@ class FailedAttempt(Exception):
     """Whether another attempt may succeed."""
     certainty: Certainty
     _: KW_ONLY
+    address: str = ""
+    """The node that rejected the call, was unreachable, or timed out. Empty for other failures."""
     reached: bool = True
     """Whether a connection was established. If not, nothing was sent."""
     timed_out: bool = False

@@ -11,7 +11,7 @@ from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
 from statehouse import errors
 from statehouse._shared.version import __version__
-from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._transport.failure import WRONG_URL_ADVICE, Certainty, FailedAttempt
 
 DETAILS_KEY: Final = "statehouse-error-bin"
 """Name of the trailing metadata that carries a serialized ErrorDetails."""
@@ -150,15 +150,21 @@ def not_connected(
 
     `details` is gRPC's message, and `expired` describes an expired client certificate.
     """
-    default = "is statehoused running there, and is STATEHOUSE_URL correct?"
+    default = WRONG_URL_ADVICE
     host = address.rpartition(":")[0]
     if host != "localhost" and re.fullmatch(r"[\w-]+", host):
         # `Statehouse("agent-data")` names a host, but may have been meant as a directory.
         default += f" To open a directory instead, write ./{host}"
-    advice = next((advice for part, advice in _ADVICE.items() if part in details), default)
-    error = errors.ConnectionError(f"no connection to {address}; {expired or advice}")
+    advice = expired or next((advice for part, advice in _ADVICE.items() if part in details), "")
+    error = errors.ConnectionError(f"no connection to {address}; {advice or default}")
     return FailedAttempt(
-        error, True, Certainty.NOT_APPLIED, reached=False, timed_out=timed_out, broken=True
+        error,
+        True,
+        Certainty.NOT_APPLIED,
+        address=address,
+        reached=False,
+        timed_out=timed_out,
+        broken=True,
     )
 
 
@@ -173,7 +179,9 @@ def handshake_timed_out(address: str) -> FailedAttempt:
         f"{address} accepts connections but did not respond in time; is the node suspended, or a"
         " machine overloaded?"
     )
-    return FailedAttempt(error, True, Certainty.NOT_APPLIED, timed_out=True, broken=True)
+    return FailedAttempt(
+        error, True, Certainty.NOT_APPLIED, address=address, timed_out=True, broken=True
+    )
 
 
 def other_cluster(
@@ -196,7 +204,9 @@ def other_cluster(
 def timed_out(address: str, *, broken: bool = False) -> FailedAttempt:
     """The node did not respond in time. `broken` means that a working node would have."""
     error = errors.DeadlineExceededError(f"{address} did not respond in time")
-    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED, timed_out=True, broken=broken)
+    return FailedAttempt(
+        error, True, Certainty.MAYBE_APPLIED, address=address, timed_out=True, broken=broken
+    )
 
 
 def stream_ended(address: str) -> FailedAttempt:
@@ -208,10 +218,13 @@ def stream_ended(address: str) -> FailedAttempt:
 def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
     """A follower returned the status, but the leader's is required."""
     error = errors.UnavailableError(f"{address} is not the leader")
+    if not status.leader_name:
+        error = errors.NoLeaderError(f"{address} knows no leader: is a quorum of nodes running?")
     return FailedAttempt(
         error,
         True,
         Certainty.NOT_APPLIED,
+        address=address,
         leader_address=status.leader_address,
         leader_term=status.term,
     )
@@ -282,6 +295,7 @@ def rejection_from_details(details: common.ErrorDetails, address: str) -> Failed
         error=_error_from_details(mapping.error, details, address),
         retry=mapping.retry,
         certainty=mapping.certainty,
+        address=address,
         leader_address=details.leader.address,
         leader_term=details.leader.term,
         needs_new_op_id=details.reason in _NEEDS_NEW_OP_ID,

@@ -262,7 +262,9 @@ def leader_of(backend: Backend) -> MemberStatus:
     """The leader, as the target of a call. Raises NO_LEADER."""
     status = backend.status()
     if status.leader is None or status.leader.name == status.name:
-        raise RequestError(Reason.NO_LEADER, "this node knows no leader; try again")
+        raise RequestError(
+            Reason.NO_LEADER, "this node knows no leader: is a quorum of nodes running?"
+        )
     matches = (member for member in status.members if member.member == status.leader)
     return next(matches, MemberStatus(status.leader, voter=True, connected=True, match_index=0))
 

@@ -17,8 +17,10 @@ from statehouse._session.retry import (
 )
 from statehouse._session.session import SERVICES
 from statehouse._shared.deadline import EXTENSION_S_MAX
+from statehouse._transport import status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse_proto.services import methods
+from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import errors
 
@@ -192,6 +194,49 @@ class TestNonIdempotentCalls:
         error = final_error(retry_state(Rule.NEVER), RESPONSE_LOST)
         assert isinstance(error, errors.UnavailableError)
         assert "may or may not" in str(error)
+
+
+def rejection(address, reason, message, leader=""):
+    details = common.ErrorDetails(reason=reason, message=message, leader={"address": leader})
+    return status_codes.rejection_from_details(details, address)
+
+
+class TestLostQuorum:
+    NO_LEADER = rejection("n1:1", common.REASON_NO_LEADER, "no quorum")
+    REFUSED = status_codes.not_connected("n2:1")
+
+    @pytest.mark.parametrize(
+        "last",
+        [
+            REFUSED,
+            status_codes.timed_out("n2:1"),
+            rejection("n2:1", common.REASON_REMOVED, "was removed"),
+        ],
+    )
+    def test_the_survivor_is_reported_whichever_node_was_tried_last(self, last):
+        error = final_error(retry_state(Rule.READ), self.NO_LEADER, last, now_s=30.0)
+        assert isinstance(error, errors.NoLeaderError)
+        assert "last: n1:1: no quorum (" in str(error)
+        assert "n2:1" in str(error)
+        assert "STATEHOUSE_URL" not in str(error)
+
+    def test_the_url_is_doubted_once_the_survivor_is_gone_too(self):
+        gone = status_codes.not_connected("n1:1")
+        error = final_error(retry_state(Rule.READ), self.NO_LEADER, gone, self.REFUSED, now_s=30.0)
+        assert isinstance(error, errors.ConnectionError)
+        assert "STATEHOUSE_URL" in str(error)
+
+    def test_advice_about_the_leaders_certificate_is_kept(self):
+        redirect = rejection("n1:1", common.REASON_NOT_LEADER, "ask n2", leader="n2:1")
+        refused = status_codes.not_connected("n2:1", "Hostname Verification")
+        error = final_error(retry_state(Rule.READ), redirect, refused, now_s=30.0)
+        assert "ask n2 (no connection to n2:1; its certificate is not valid" in str(error)
+
+    def test_one_isolated_node_does_not_hide_a_slow_leader(self):
+        redirect = rejection("n3:1", common.REASON_NOT_LEADER, "ask n2", leader="n2:1")
+        failures = self.NO_LEADER, redirect, status_codes.timed_out("n2:1")
+        error = final_error(retry_state(Rule.READ), *failures, now_s=30.0)
+        assert isinstance(error, errors.DeadlineExceededError)
 
 
 class TestFirstContact:
