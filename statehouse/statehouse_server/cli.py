@@ -383,8 +383,8 @@ def restore(
     Credentials that were revoked between --at and the end of the backup stay revoked. Other changes
     of access in that time are undone, and listed.
 
-    Exits with code 1, although the cluster is restored, if a thread that was only pruned after --at
-    has lost its checkpoints.
+    Exits with code 1, although the cluster is restored, if a thread has lost its messages because a
+    client of 0.13.0 or earlier pruned or compacted it with erase_on_delete after --at.
     """
     _require_erasures(
         erasures, no_erasures, "restoring would bring back data erased since the backup"
@@ -415,11 +415,12 @@ def restore(
     )
     if restored.emptied:
         problem = (
-            f"{len(restored.emptied)} thread(s) have LOST their checkpoints; everything else was "
-            "restored. They were pruned or deleted with erase_on_delete after this point, so the "
-            "backup has only what was written again later. If one was deleted while it had copies, "
-            "it is the copies that have lost what they inherited. To keep them, restore a later "
-            "point, or a backup from before that call, into another directory:"
+            f"{len(restored.emptied)} thread(s) have LOST their messages; everything else was "
+            "restored. After this point, a client of 0.13.0 or earlier pruned, rolled back, "
+            "compacted or deleted them with erase_on_delete, so the backup has only what was "
+            "written later. If one was deleted while it had copies, it is the copies that have "
+            "lost what they inherited. To keep them, restore a later point, or a backup from "
+            "before that call, into another directory:"
         )
         raise click.ClickException("\n  ".join([problem, *restored.emptied]))
 

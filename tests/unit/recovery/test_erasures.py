@@ -25,7 +25,7 @@ from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.storage.state_store import StateStore
 
 from tests.helpers.backups import back_up
-from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
+from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -339,7 +339,7 @@ def test_point_before_erasures_is_as_if_an_earlier_backup_had_been_restored(worl
 
 
 def prune(cluster, agent):
-    """Rewrites the live value and erases what is older, as the LangGraph saver does."""
+    """Rewrites the live value and erases what is older, as the saver of 0.13.0 does."""
     start = cluster.commit(write("k", agent=agent))
     erasure = system_operation(Erasure(before=start), agent=agent)
     cluster.commit(erasure, metadata=Metadata(reason=AFTER_REWRITE))
@@ -357,7 +357,7 @@ def test_pruned_thread_is_named_instead_of_emptied(world):
 
     second = world.restore(before, first.export())
     assert [second.is_erased(point, agent=name) for name in ("a", "forgotten")] == [False, True]
-    assert world.warnings.pop().endswith("before other clients connect:\n  default/a")
+    assert world.warnings.pop().endswith("had been deleted:\n  default/a")
 
     assert world.restore(first.back_up(), first.export(), at=point).is_erased(point)
     assert world.restored.emptied == ["default/a"]
@@ -365,6 +365,35 @@ def test_pruned_thread_is_named_instead_of_emptied(world):
     third = world.restore(first.back_up(), at=rewritten)
     assert [third.is_erased(at) for at in (point, rewritten)] == [True, False]
     assert "default/a" not in world.restored.emptied
+
+
+def compact_session(cluster, agent):
+    """Replaces the item "k" with a summary and erases it, as an OpenAI session of 0.13.0 does."""
+    metadata = Metadata("openai-agents", "session compacted")
+    summary = write("summary", agent=agent)
+    compacted_at = cluster.commit(delete("k", agent=agent), summary, metadata=metadata)
+    erasure = system_operation(Erasure("k", before=compacted_at), agent=agent)
+    cluster.commit(erasure, metadata=metadata)
+    return compacted_at
+
+
+def test_compacted_session_is_named_instead_of_emptied(world):
+    first = world.new()
+    point = first.commit(write("k"), write("k", agent="forgotten"))
+    before = first.back_up()
+    compacted_at = compact_session(first, "a")
+    compact_session(first, "forgotten")
+    first.erase(agent="forgotten")
+
+    second = world.restore(before, first.export())
+    assert [second.is_erased(point, agent=name) for name in ("a", "forgotten")] == [False, True]
+    assert world.warnings.pop().endswith("had been deleted:\n  default/a")
+
+    assert world.restore(first.back_up(), first.export(), at=point).is_erased(point)
+    assert world.restored.emptied == ["default/a"]
+
+    assert world.restore(first.back_up(), at=compacted_at).is_erased(point)
+    assert world.restored.emptied == []
 
 
 def test_command_fails_if_it_empties_a_pruned_thread(world):
