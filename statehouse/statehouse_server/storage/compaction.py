@@ -16,7 +16,7 @@ counted no error meanwhile, and no file known to hold one of its keys is still i
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -73,15 +73,21 @@ def flush(database: Database) -> None:
     database.flush()
 
 
-def compact(database: Database, table: Table, ranges: Iterable[KeyRange] | None = None) -> None:
+def compact(
+    database: Database,
+    table: Table,
+    ranges: Iterable[KeyRange] | None = None,
+    advance: Callable[[int], None] = lambda _size_bytes: None,
+) -> None:
     """Removes the old values in these ranges, by default in the whole table; blocks until then.
 
     The replaced files stay on the disk while readers use them: see `Database.obsolete_files`.
+    After each piece, `advance` gets the size of the original files that end in it.
 
     Raises:
         CompactionError: A piece did not fit on the disk, or failed.
     """
-    files = database.table_files(table)
+    original_files = files = database.table_files(table)
     if not files:
         return
     for remaining in [KeyRange.covering(files)] if ranges is None else ranges:
@@ -91,6 +97,7 @@ def compact(database: Database, table: Table, ranges: Iterable[KeyRange] | None 
             if len(_overlapping(overlapping, KeyRange(remaining.first, end))) > 1:
                 _compact_piece(database, table, KeyRange(remaining.first, end))
                 files = database.table_files(table)
+            advance(_size([file for file in original_files if remaining.first <= file.last <= end]))
             if end >= remaining.last:
                 break
             remaining = KeyRange(end + b"\x00", remaining.last)
