@@ -18,6 +18,12 @@ from langgraph.prebuilt import ToolNode, tools_condition
 THREAD = {"configurable": {"thread_id": "t"}}
 
 
+def is_in_history(client, text):
+    """Whether any value or key name that the namespace ever had contains the text."""
+    operations = (operation for event in client.replay() for operation in event.operations)
+    return any(text in repr((operation.key, operation.value)) for operation in operations)
+
+
 class Log(TypedDict):
     log: Annotated[list, operator.add]
 

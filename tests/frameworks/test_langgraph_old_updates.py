@@ -109,7 +109,7 @@ def test_an_update_is_refused_if_a_rollback_has_deleted_its_parent(client, rollb
             other.delete_for_runs(["run 2"])
 
     saver.hooks.append(roll_back)
-    with pytest.raises(LostValueError, match="Nothing was written"):
+    with pytest.raises(LostValueError, match="the new checkpoint was rejected"):
         old_update(saver, parent)
     assert with_deltas(other).get_state(THREAD).values == expected
 

@@ -19,7 +19,14 @@ from statehouse.integrations.langgraph._saver import saver as saver_module
 from statehouse import InvalidRequestError, Statehouse, conversations
 from tests.frameworks import importing_support
 from tests.frameworks.expiry_support import retention_runner
-from tests.frameworks.langgraph_support import THREAD, Deltas, Log, two_steps, with_deltas
+from tests.frameworks.langgraph_support import (
+    THREAD,
+    Deltas,
+    Log,
+    is_in_history,
+    two_steps,
+    with_deltas,
+)
 from tests.frameworks.listing_support import assert_constant, count_reads
 
 
@@ -106,16 +113,13 @@ def fail_beside_a_rollback(client, app, monkeypatch, *, text, rolled_back):
 
     with monkeypatch.context() as patch:
         patch.setattr(app.checkpointer, "get_delta_channel_history", load_then_roll_back)
-        with pytest.raises(LostValueError):
+        with pytest.raises(LostValueError, match="roll it back with delete_for_runs") as failure:
             app.invoke({"log": [text]}, run("failed"))
+    assert "Nothing was written" not in str(failure.value)
 
 
 @pytest.mark.parametrize("make", [with_deltas, with_subgraph_call])
 def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, monkeypatch, make):
-    def is_stored(text):
-        operations = (operation for event in client.replay() for operation in event.operations)
-        return any(text in repr(operation.value) for operation in operations)
-
     saver = StatehouseSaver(client, erase_on_delete=True)
     app = make(saver)
     say(app, "one", "two")
@@ -127,10 +131,28 @@ def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, monkeypatc
     assert list(app.get_state_history(THREAD)) == history
 
     # What the failed turn has left is deleted only with its own run.
-    assert is_stored("my secret")
+    assert is_in_history(client, "my secret")
     saver.delete_for_runs(["failed"])
-    assert not is_stored("my secret")
+    assert not is_in_history(client, "my secret")
     assert list(saver.list(THREAD)) == checkpoints
+
+
+def test_rolling_back_a_failed_turn_takes_its_input_out_of_a_subgraphs_memory(
+    client, saver, monkeypatch
+):
+    inner, memories = two_steps(True), []
+
+    def answer(state):
+        memories.append(inner.invoke({"log": state["log"][-1:]})["log"][::3])
+        return {"log": ["answer"]}
+
+    app = StateGraph(Deltas).add_node(answer).add_edge(START, "answer").compile(saver)
+    say(app, "one", "two")
+    fail_beside_a_rollback(client, app, monkeypatch, text="three", rolled_back="two")
+    assert is_in_history(client, "three")
+    saver.delete_for_runs(["failed"])
+    say(app, "three")
+    assert memories[-1] == app.get_state(THREAD).values["log"][::2] == ["one", "three"]
 
 
 def test_a_run_without_checkpoints_still_counts_after_its_answer_was_pruned(saver):
@@ -199,6 +221,24 @@ def test_retention_leaves_an_earlier_run_to_be_pruned(tmp_path, monkeypatch):
         # The state before a new run is current, and so was not trimmed.
         await two_steps(saver).ainvoke({"log": ["three"]}, run("three"))
         await saver.adelete_for_runs(["three"])
+        assert await saver.aget_tuple(THREAD) == latest
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
+
+
+@pytest.mark.parametrize("follows_a_rollback", [False, True])
+def test_a_rollback_that_retention_prevents_is_refused(tmp_path, monkeypatch, follows_a_rollback):
+    async def scenario(client, trim):
+        saver = StatehouseSaver(client)
+        for text in ("one", "two"):
+            await two_steps(saver).ainvoke({"log": [text * 100]}, run(text))
+        if follows_a_rollback:
+            await two_steps(saver).ainvoke({"log": ["three"]}, run("three"))
+            await saver.adelete_for_runs(["three"])
+        latest = await saver.aget_tuple(THREAD)
+        await trim()
+        with pytest.raises(InvalidRequestError, match="Nothing of it was deleted"):
+            await saver.adelete_for_runs(["two"])
         assert await saver.aget_tuple(THREAD) == latest
 
     retention_runner(tmp_path, monkeypatch)(scenario)

@@ -27,7 +27,6 @@ from statehouse.integrations.langgraph._saver.reader import (
     ordered_writes,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.skipping import Skipped
 from statehouse.integrations.langgraph._saver.writer import GraphState, keys_of, value_versions
 
 CACHE_BYTES_DEFAULT: Final = 128 * 1024 * 1024
@@ -47,10 +46,7 @@ class DeltaHistory(NamedTuple):
     """Its records and its pending writes sort after these keys."""
     record_count: int
     write_count: int
-    """How many of each are known from the last ancestor that was not skipped to the checkpoint."""
-    key_count: int
-    """The most keys of either kind that are known to follow those bounds."""
-    skipped: Skipped | None
+    """How many of each are known from there to the checkpoint."""
     seed_chunks: tuple[Get, ...]
     rows: Rows
     messages: message_lists.Known
@@ -91,8 +87,7 @@ class GraphCache:
     def put_history(self, graph: GraphKeys, history: DeltaHistory, *, is_older: bool) -> None:
         """Store a history, evicting the least recently stored contents."""
         partition = self._older_histories if is_older else self._histories
-        skipped_bytes = history.skipped.size_bytes if history.skipped else 0
-        partition.put(graph, history, _size_bytes(history.rows, [history.messages]) + skipped_bytes)
+        partition.put(graph, history, _size_bytes(history.rows, [history.messages]))
         if not is_older:
             # Loading the latest state drops erased text from memory, also that of older states.
             self._older_histories.discard(graph)

@@ -2,12 +2,16 @@
 
 LangGraph's default implementation loads every intermediate checkpoint in full, one at a time. Here
 the cache only predicts which keys a load needs. One read lists those, and the load then proceeds as
-without a cache, reading whatever else it needs. For a rarely written channel, it skips most
-ancestors; see `skipping.py`.
+without a cache, reading whatever else it needs.
+
+A load reads the pending writes of every ancestor back to the snapshot, as LangGraph's own savers
+do. They replay even a write that no step applied, and no checkpoint shows where those are.
 """
 
-from collections.abc import Iterable, Mapping, Set
-from contextlib import suppress
+import logging
+import os
+import threading
+from collections.abc import Iterable, Mapping
 from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple
@@ -41,11 +45,6 @@ from statehouse.integrations.langgraph._saver.reader import (
     unsplit_values,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.skipping import (
-    CannotSkipError,
-    Skipper,
-    rarely_written,
-)
 
 _NEW_ROWS_MAX: Final = 2 * ANCESTOR_BATCH_SIZE
 """How far a scan may go beyond the cached rows: the later ones may belong to other branches."""
@@ -56,24 +55,19 @@ _OLDER_ROWS_MAX: Final = 20
 _SEED_CHUNKS_MAX: Final = 1000
 """In the first read, which is limited to 1,024 queries."""
 
+_SNAPSHOT_SETTING: Final = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
+
+_SLOW_LOAD_ANCESTORS: Final = 500
+"""A load that reads more ancestors than this recommends that setting."""
+
+_has_recommended_snapshots: Final = threading.Event()
+
 
 class _Prefetched(NamedTuple):
     """The present rows of the keys that the previous load used, and of their neighbors."""
 
     listing: Listing = Listing()
     seed_chunks: Mapping[Get, Any] = {}
-
-
-class _Found(NamedTuple):
-    """What a checkpoint's delta channels are rebuilt from."""
-
-    walk: Ancestors
-    """Its records are those before any skipping, and its seeds those of all channels."""
-    write_rows: dict[str, list[Any]]
-    """The pending writes of those records."""
-    writes: list[StoredWrite]
-    seeds: dict[str, Serialized]
-    seed_chunks: dict[Get, Any]
 
 
 async def delta_history(
@@ -107,21 +101,15 @@ async def _load(
     if target.key not in ahead.listing.records:  # It may be newer, as may its ancestors' writes.
         ahead = _Prefetched()
     codec.check_readable(target.value)
+    walk = await _walk(client, codec, graph, target, names, ahead.listing)
+    if len(walk.records) > _SLOW_LOAD_ANCESTORS:
+        _recommend_snapshots(graph, len(walk.records))
+    write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
+    writes = _writes_since_seeds(graph, target, walk, write_rows, names)
     state = cache.get(graph)
     current = NO_ROWS if state is None else state.rows
-    # A turn has listed the skipped keys too, which takes fewer calls than checking a result.
-    previous = cached.skipped if cached and is_older else None
-    skipper = Skipper(client, codec, graph, target, ahead.listing, previous)
-    find = partial(_find, client, codec, graph, target, names, ahead, current, skipper)
-    found = None
-    if rare := rarely_written(target, codec.metadata(target.value["metadata"]), names):
-        # Only the complete walk may decide that something is lost.
-        with suppress(CannotSkipError, LostValueError):
-            found = await find(rare)
-    if found is None:
-        found = await find(frozenset())
+    seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
 
-    walk, _, writes, seeds, _ = found
     serialized = [*(write.value for write in writes), *seeds.values()]
     known = cached.messages if cached else {}
     try:
@@ -137,9 +125,26 @@ async def _load(
         history[name]["seed"] = value
     for name in walk.seeds.keys() - seeds.keys():
         history[name]["seed"] = (await unsplit_values(client, codec, graph, walk.seeds[name]))[name]
-    to_cache = _to_cache(graph, target, found, ahead.listing, skipper, known)
+    records = [target, *walk.records]
+    to_cache = _to_cache(graph, records, write_rows, seed_chunks, ahead.listing, known)
     cache.put_history(graph, to_cache, is_older=is_older)
     return history
+
+
+def _recommend_snapshots(graph: GraphKeys, ancestor_count: int) -> None:
+    """Log how to make loads faster, once in a process, unless the user has made that choice."""
+    is_configured = _SNAPSHOT_SETTING in os.environ  # noqa: TID251  # LangGraph's setting, not ours
+    if is_configured or _has_recommended_snapshots.is_set():
+        return
+    _has_recommended_snapshots.set()
+    logging.getLogger("statehouse").warning(
+        "loading thread %r read %d earlier checkpoints, because a DeltaChannel has had no snapshot"
+        " for that long. To make such loads faster, start the process that runs your graph with"
+        " the environment variable %s=100",
+        graph.thread,
+        ancestor_count,
+        _SNAPSHOT_SETTING,
+    )
 
 
 def _closest_history(
@@ -171,7 +176,7 @@ async def _prefetch(
             Scan(thread, graph.all_writes, write_limit, True, after=writes_before),
         )
     else:
-        limit = max(len(cached.rows), cached.key_count) + _NEW_ROWS_MAX
+        limit = len(cached.rows) + _NEW_ROWS_MAX
         scans = (
             Scan(thread, graph.checkpoints, limit, after=cached.records_after),
             Scan(thread, graph.all_writes, limit, after=cached.writes_after),
@@ -211,32 +216,6 @@ async def _target(
     return next(iter(latest), None)
 
 
-async def _find(
-    client: AsyncStatehouse,
-    codec: Codec,
-    graph: GraphKeys,
-    target: Any,
-    names: list[str],
-    ahead: _Prefetched,
-    current: Rows,
-    skipper: Skipper,
-    rare: Set[str],
-) -> _Found:
-    """Walk every ancestor up to the seeds of the other channels, and then skip for the `rare`."""
-    walk = await _walk(client, codec, graph, target, names, ahead.listing, rare)
-    write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
-    writes: list[StoredWrite] = []
-    if remaining := sorted(rare - walk.seeds.keys()):
-        start = walk.records[-1] if walk.records else target
-        for name, earlier in (await skipper.histories(start, remaining)).items():
-            writes = earlier.writes + writes
-            walk.restored_at[name] += earlier.restored_at
-            if earlier.seed is not None:
-                walk.seeds[name] = earlier.seed
-    writes += _writes_since_seeds(graph, target, walk, write_rows, names)
-    return _Found(walk, write_rows, writes, *await _seeds(client, graph, walk, ahead, current))
-
-
 async def _walk(
     client: AsyncStatehouse,
     codec: Codec,
@@ -244,13 +223,12 @@ async def _walk(
     target: Any,
     names: list[str],
     listing: Listing,
-    rare: Set[str],
 ) -> Ancestors:
     """Find the ancestors up to the seeds. Raises LostValueError if one that is needed is gone."""
     metadata = codec.metadata(target.value["metadata"])
-    expected = steps_since_snapshot(metadata, set(names) - rare)
+    expected = steps_since_snapshot(metadata, names)
     known = {key: record for key, record in listing.records.items() if has_value(record)}
-    walk = await ancestors(client, codec, graph, target, names, expected, known, optional=rare)
+    walk = await ancestors(client, codec, graph, target, names, expected, known)
     incomplete = set(delta_channels(metadata)).intersection(names) - walk.seeds.keys()
     if walk.is_broken and incomplete:
         raise lost_value_error(graph, target, f"the history of channel {min(incomplete)}")
@@ -330,8 +308,7 @@ def _writes_since_seeds(
     As on PostgreSQL, a seed is the whole value for as long as the channel keeps its version. No
     step applied a write that precedes the next version: it may belong to another branch.
     """
-    walked_keys = {record.key for record in walk.records}
-    unreached = {name for name, seed in walk.seeds.items() if seed.key in walked_keys}
+    unreached = set(walk.seeds)
     started, writes = set(names).difference(walk.seeds), list[StoredWrite]()
     for record, child in pairwise([*reversed(walk.records), target]):
         for name in walk.seeds.keys() - started:
@@ -353,39 +330,32 @@ def _has_same_version(record: Any, other: Any, channel: str) -> bool:
 
 def _to_cache(
     graph: GraphKeys,
-    target: Any,
-    found: _Found,
+    records: list[Any],
+    write_rows: dict[str, list[Any]],
+    seed_chunks: dict[Get, Any],
     listing: Listing,
-    skipper: Skipper,
     messages: message_lists.Known,
 ) -> DeltaHistory:
-    """Keep the rows that the next load will need, and what it takes to list them."""
-    records, own_writes = [target, *found.walk.records], graph.writes(target.value["id"])
-    walked_from = min([record.key for record in records])
-    walked_writes_from = min([*found.write_rows, own_writes])
-    write_rows = [*chain.from_iterable(found.write_rows.values())]
-    rows = chain(
-        [row for row in listing.records.values() if row.key >= walked_from and has_value(row)],
-        [row for row in listing.writes if row.key > walked_writes_from and has_value(row)],
-        (skipper.result.rows if skipper.result else skipper.used).values(),
-        records,
-        write_rows,
-        found.seed_chunks.values(),
-    )
+    """Keep the rows that the next load will need, and what it takes to list them.
 
-    records_after = min(walked_from, skipper.oldest.key)[:-1]
-    writes_after = min(walked_writes_from, graph.writes(skipper.oldest.value["id"]))
-    record_keys = {*skipper.records, *[record.key for record in records]}
-    write_keys = {row.key for row in chain(skipper.writes, write_rows)}
+    `records` has the checkpoint that was loaded, and then its ancestors.
+    """
+    target = records[0]
+    own_writes = graph.writes(target.value["id"])
+    first_key = min([record.key for record in records])
+    writes_after = min([*write_rows, own_writes])
+    # The listing also has the rows of other branches, which the next one will list again.
+    all_records = [row for row in listing.records.values() if row.key >= first_key] + records
+    all_writes = [row for row in listing.writes if row.key > writes_after]
+    all_writes += chain.from_iterable(write_rows.values())
+    rows = filter(has_value, chain(all_records, all_writes, seed_chunks.values()))
     return DeltaHistory(
         checkpoint_key=target.key,
-        records_after=records_after,
+        records_after=first_key[:-1],
         writes_after=writes_after,
-        record_count=len([key for key in record_keys if walked_from <= key <= target.key]),
-        write_count=len([key for key in write_keys if walked_writes_from < key < own_writes]),
-        key_count=max(len(record_keys), len(write_keys)),
-        skipped=skipper.result,
-        seed_chunks=tuple(found.seed_chunks),
+        record_count=len({row.key for row in all_records if row.key <= target.key}),
+        write_count=len({row.key for row in all_writes if row.key < own_writes}),
+        seed_chunks=tuple(seed_chunks),
         rows=cached_rows.by_key(rows),
         messages=messages,
     )

@@ -29,8 +29,10 @@ async def orphans_among(
 ) -> set[str]:
     """Return the orphans among the keys of stored checkpoints and pending writes."""
     checkpoints = {checkpoint_key_of(key) for key in stored_keys}
-    missing, callers = set[str](), dict[str, str]()
-    for batch in batches(checkpoints, len):
+    # A checkpoint of the root graph has no caller, so its value is not needed.
+    of_root = {key for key in checkpoints if key.startswith(GraphKeys(thread, "").checkpoints)}
+    missing, callers = of_root - await existing(client, thread, of_root), dict[str, str]()
+    for batch in batches(checkpoints - of_root, len):
         for key, record in (await client.get_many(thread, batch)).items():
             if not record.exists:
                 missing.add(key)

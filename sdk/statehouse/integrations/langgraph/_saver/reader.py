@@ -1,6 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -83,6 +83,12 @@ ANCESTOR_BATCH_SIZE: Final = 100
 LOAD_BYTES_MAX: Final = 100_000_000
 """The limit per read, estimated as if every chunk had the maximum size."""
 
+AFTER_FAILED_RUN: Final = (
+    "Continue from the latest checkpoint. If a run failed with this error, roll it back with"
+    " delete_for_runs before you repeat it: a subgraph with its own memory may have its input"
+)
+"""The advice if a checkpoint that a run builds on is gone. Its other graphs may have committed."""
+
 Match = tuple[GraphKeys, Any]
 """A checkpoint's graph and record."""
 
@@ -151,7 +157,7 @@ def check_not_deleted(graph: GraphKeys, record: Any) -> None:
         _, checkpoint_id = GraphKeys.of_checkpoint(graph.thread, record.key)
         raise LostValueError(
             f"thread {graph.thread}: checkpoint {checkpoint_id} was deleted, as by a rollback."
-            " Nothing was written; continue from the latest checkpoint"
+            f" {AFTER_FAILED_RUN}"
         )
 
 
@@ -446,20 +452,18 @@ async def ancestors(
     channels: Iterable[str],
     expected: int = 0,
     prefetched: Mapping[str, Any] = NO_ROWS,
-    *,
-    optional: Set[str] = frozenset(),
 ) -> Ancestors:
     """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
 
     `expected` is the likely length of the walk. It only limits how far reads look ahead. Without
     a codec, the walk ends at a checkpoint that is stored as a single value. `prefetched` has
-    records that were just read, by key. The walk does not go on for the `optional` channels alone.
+    records that were just read, by key.
     """
     records: list[Any] = []
     seeds, remaining = dict[str, Any](), set(channels)
     visited = {record.value["id"]}
     restored_at: dict[str, list[int]] = {name: [] for name in remaining}
-    while remaining - optional and record.value["parent"] and record.value["parent"] not in visited:
+    while remaining and record.value["parent"] and record.value["parent"] not in visited:
         for name in remaining.intersection(record.value.get(RESTORED_SEEDS, ())):
             restored_at[name].append(record.commit_ts)
         visited.add(record.value["parent"])

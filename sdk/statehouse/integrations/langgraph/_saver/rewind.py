@@ -137,14 +137,13 @@ async def _last_commits(
 ) -> list[ReplayEvent]:
     """Return the runs' commits that no other turn has followed, oldest first."""
     undone: list[ReplayEvent] = []
-    newest_first = reversed(events)
-    for event in newest_first:
+    earlier = list(events)
+    while earlier:
+        event = earlier.pop()
         metadata = event.metadata
-        if UNDONE_FROM in metadata.extra:
+        if metadata.extra.get(UNDONE_FROM, "").isdecimal():
             # What an earlier rewind has undone never happened. So a repeat finds nothing to do.
-            for earlier in newest_first:
-                if str(earlier.commit_ts) == metadata.extra[UNDONE_FROM]:
-                    break
+            earlier = _events_before(earlier, int(metadata.extra[UNDONE_FROM]))
         elif metadata.reason.startswith((DELETED_BY, AFTER_REWRITE)):
             continue
         elif metadata.run_id in runs or _is_unnamed_write(event):
@@ -157,6 +156,15 @@ async def _last_commits(
     while undone and _is_unnamed_write(undone[-1]):
         undone.pop()
     return undone[::-1]
+
+
+def _events_before(events: list[ReplayEvent], commit_ts: int) -> list[ReplayEvent]:
+    """Return the events that precede a commit in the turns' order."""
+    for index, event in enumerate(events):
+        if event.commit_ts == commit_ts:
+            return events[:index]
+    # That commit is not among them, as after retention has trimmed it.
+    return [event for event in events if event.commit_ts < commit_ts]
 
 
 def _is_unnamed_write(event: ReplayEvent) -> bool:

@@ -1,11 +1,11 @@
-"""A load skips the ancestors that did not write a rare `DeltaChannel`, and returns the same.
+"""What a load of a `DeltaChannel` returns and costs, if a channel is rarely written.
 
-The truth is LangGraph's `InMemorySaver`, which gets every checkpoint and write too.
+test_langgraph_equality.py compares such loads with PostgreSQL's in random histories.
 """
 
 import itertools
 import os
-import random
+import threading
 from contextlib import suppress
 from typing import Annotated, TypedDict
 from uuid import uuid4
@@ -20,39 +20,20 @@ from langgraph.types import Command, interrupt
 from statehouse._session.drivers import InlineSession
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import skipping
+from statehouse.integrations.langgraph._saver import deltas
 
 from statehouse import Statehouse
 from tests.frameworks.langgraph_support import THREAD
 from tests.frameworks.listing_support import count_reads, record_reads
-from tests.helpers.seeds import seeds_of
 
 CHANNELS = ["log", "files", "notes"]
+SETTING = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
 
 
 @pytest.fixture
 def client(url):
     with Statehouse(url, f"test-{uuid4()}") as client:
         yield client
-
-
-@pytest.fixture
-def skips(monkeypatch):
-    """Skip even a few steps, and list small pages. Return the channels of each skipping load."""
-    monkeypatch.setattr(skipping, "_SKIPPED_STEPS_MIN", 1)
-    monkeypatch.setattr(skipping, "_STEPS_PER_UPDATE_MIN", 2)
-    monkeypatch.setattr(skipping, "_SPARE_KEYS", 1)
-    monkeypatch.setattr(skipping, "_PROBES", 2)
-    monkeypatch.setattr(skipping, "_KEYS_PER_PAGE", 20)
-    skipped, histories = [], skipping.Skipper.histories
-
-    async def recording(self, start, channels):
-        result = await histories(self, start, channels)
-        skipped.append(channels)
-        return result
-
-    monkeypatch.setattr(skipping.Skipper, "histories", recording)
-    return skipped
 
 
 class MirroredSaver(StatehouseSaver):
@@ -131,46 +112,8 @@ def assert_same_history(saver, mirror, config):
     assert saver.get_delta_channel_history(**query) == mirror.get_delta_channel_history(**query)
 
 
-@pytest.mark.parametrize("seed", seeds_of("test_skipping_changes_no_history", fresh=20))
-def test_skipping_changes_no_history(client, skips, seed):
-    rng, mirror = random.Random(seed), InMemorySaver()
-    savers, frequency = [MirroredSaver(client, mirror) for _ in range(2)], rng.choice([2, 3, 50])
-    durabilities = rng.choice([["sync"], ["async"], ["exit"], ["sync", "async", "exit"]])
-    turn(agent(savers[0], frequency), "files", "notes")
-    for _ in range(30):
-        graph, config = agent(rng.choice(savers), frequency), THREAD
-        if rng.random() < 0.2:
-            config = rng.choice(configs_of(mirror)[:8])
-        state, durability = graph.get_state(config), rng.choice(durabilities)
-        if state.interrupts and rng.random() < 0.6:
-            with suppress(NodeError):
-                answer = Command(resume=rng.choice(["yes", "write"]))
-                graph.invoke(answer, config, durability=durability)
-        elif rng.random() < 0.1:
-            graph.update_state(config, {rng.choice(CHANNELS): ["edit"]}, as_node="work")
-        elif rng.random() < 0.05 and state.parent_config:
-            graph.update_state(config, None, as_node="__copy__")
-        else:
-            chances = {"files": 0.12, "notes": 0.08, "ask": 0.15, "fail": 0.05}
-            plan = [name for name, chance in chances.items() if rng.random() < chance]
-            turn(graph, *plan, config=config, durability=durability)
-        assert_same_history(rng.choice(savers), mirror, configs_of(mirror)[0])
-    for config in configs_of(mirror):
-        assert_same_history(savers[0], mirror, config)
-        if rng.random() < 0.25:
-            assert_same_history(StatehouseSaver(client), mirror, config)
-    assert skips
-
-    # A prune keeps no history of a channel that has a snapshot in the latest checkpoint.
-    savers[1].prune(["t"])
-    savers[1].copy_thread("t", "copy")
-    expected = agent(mirror).get_state(THREAD).values
-    for saver, thread in ((savers[0], "t"), (StatehouseSaver(client), "copy")):
-        assert agent(saver).get_state({"configurable": {"thread_id": thread}}).values == expected
-
-
 @pytest.mark.parametrize("step", ["stopped", "finished long ago"])
-def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
+def test_a_write_that_no_step_applied_is_replayed_too(client, step):
     """LangGraph 1.2 leaves one if new input follows an interrupt, and a late task always does."""
     mirror = InMemorySaver()
     saver = MirroredSaver(client, mirror)
@@ -193,7 +136,7 @@ def test_a_write_that_no_step_applied_is_replayed_too(client, skips, step):
         assert_same_history(reader, mirror, configs_of(mirror)[0])
 
 
-def test_a_write_of_an_abandoned_branch_is_replayed_too(client, skips, monkeypatch):
+def test_a_write_of_an_abandoned_branch_is_replayed_too(client, monkeypatch):
     """Early releases of LangGraph 1.2 take no snapshot where a branch begins."""
     monkeypatch.setattr(
         "langgraph.pregel._loop.delta_channels_with_pending_writes", lambda *_: set()
@@ -210,14 +153,12 @@ def test_a_write_of_an_abandoned_branch_is_replayed_too(client, skips, monkeypat
     # This branch has the same version without that write, and a page of history reads it first.
     turn(graph, config=before, durability="sync")
     turns(graph, 6, durability="sync")
-    skips.clear()
     reader = StatehouseSaver(client)
     for config in configs_of(mirror):
         assert_same_history(reader, mirror, config)
-    assert skips
 
 
-def test_a_write_of_another_branch_is_not_added_to_a_snapshot(client, skips, postgres_database):
+def test_a_write_of_another_branch_is_not_added_to_a_snapshot(client, postgres_database):
     def files_of_each_state(saver):
         graph = agent(saver, files_frequency=1)
         turn(graph, durability="sync")
@@ -235,20 +176,17 @@ def test_a_write_of_another_branch_is_not_added_to_a_snapshot(client, skips, pos
         expected = files_of_each_state(official)
     assert expected[0] == ["first", "other"]
     assert files_of_each_state(StatehouseSaver(client)) == expected
-    assert any("files" in channels for channels in skips)
 
 
 @pytest.mark.parametrize("change", ["late write", "erasure"])
-def test_an_older_state_notices_a_change_among_the_skipped(client, skips, change):
+def test_an_older_state_notices_a_change_among_its_cached_ancestors(client, change):
     mirror = InMemorySaver()
     graph = agent(MirroredSaver(client, mirror))
     turn(graph, "files", "notes")
     turns(graph, 8)
     configs, reader = configs_of(mirror), StatehouseSaver(client)
-    skips.clear()
     for config in configs[:2]:
         assert_same_history(reader, mirror, config)
-    assert len(skips) == 2
     if change == "late write":
         graph.checkpointer.put_writes(configs[-6], [("files", ["late"])], "task")
         assert_same_history(reader, mirror, configs[2])
@@ -256,20 +194,6 @@ def test_an_older_state_notices_a_change_among_the_skipped(client, skips, change
         client.erase("t", key=client.list_keys("t", prefix="langgraph/checkpoint/")[1], timeout=0)
         with pytest.raises(LostValueError):
             agent(reader).get_state(configs[2])
-
-
-def test_versions_that_recur_on_branches_are_not_trusted(client, skips):
-    class Numbered(MirroredSaver):
-        def get_next_version(self, current, _channel):
-            return (current or 0) + 1
-
-    graph = agent(Numbered(client, InMemorySaver()))
-    turn(graph)
-    start = graph.get_state(THREAD).config
-    for branch in ("first", "second"):
-        graph.invoke({"files": [branch], "plan": []}, start)
-        turns(graph, 5)
-    assert agent(StatehouseSaver(client)).get_state(THREAD).values["files"] == ["second"]
 
 
 def test_forked_workers_generate_different_versions(client):
@@ -283,7 +207,7 @@ def test_forked_workers_generate_different_versions(client):
     os.close(sink)
 
 
-def test_a_lost_update_raises(client, skips):
+def test_a_lost_update_raises(client):
     graph = agent(StatehouseSaver(client))
     turn(graph, "files")
     turns(graph, 6)
@@ -293,58 +217,54 @@ def test_a_lost_update_raises(client, skips):
             agent(saver).get_state(THREAD)
 
 
-@pytest.mark.parametrize("method", ["_list_writes", "_read_writes"])
-def test_a_deletion_during_a_load_raises(client, skips, monkeypatch, method):
-    graph = agent(StatehouseSaver(client))
-    turn(graph, "files")
-    turns(graph, 6)
-    original = getattr(skipping.Skipper, method)
-
-    def delete_first(*arguments):
-        graph.checkpointer.delete_thread("t")
-        return original(*arguments)
-
-    monkeypatch.setattr(skipping.Skipper, method, delete_first)
-    with pytest.raises(LostValueError):
-        agent(StatehouseSaver(client)).get_state(THREAD)
-
-
 @pytest.mark.parametrize("durability", ["sync", "exit"])
-def test_one_old_write_costs_only_a_list_of_keys(client, monkeypatch, durability):
+def test_a_page_of_history_and_a_turn_reuse_what_a_load_has_read(client, monkeypatch, durability):
     graph = agent(StatehouseSaver(client))
     turn(graph, "files", durability=durability)
-    for _ in range(60):
-        # The plan is in every turn's writes, but not in its last state.
-        turn(graph, "x" * 5000, durability=durability)
-    rows = client.scan_prefix("t", "langgraph/checkpoint/") + client.scan_prefix(
-        "t", "langgraph/write/"
-    )
-    values_read = count_reads(monkeypatch)
-    sizes = record_reads(monkeypatch)
+    turns(graph, 30, durability=durability)
+    values_read, reads = count_reads(monkeypatch), record_reads(monkeypatch)
 
     def cost_of(work):
         values_read()
-        sizes.clear()
+        reads.clear()
         work()
-        return len(sizes), values_read(), sum(sizes)
+        return len(reads), values_read()
 
     cold = agent(StatehouseSaver(client))
-    calls, values, size_bytes = cost_of(lambda: cold.get_state(THREAD))
-    assert len(cold.get_state(THREAD).values["files"]) == 1
-    # The search's first guess is right only if each step has a checkpoint.
-    assert calls <= (8 if durability == "sync" else 12)
-    assert values < 50
-    assert size_bytes < 200 * len(rows) + 120_000
-
-    calls, values, size_bytes = cost_of(lambda: list(cold.get_state_history(THREAD, limit=10)))
+    _, values_of_one_state = cost_of(lambda: cold.get_state(THREAD))
+    other = agent(StatehouseSaver(client))
+    calls, values = cost_of(lambda: list(other.get_state_history(THREAD, limit=10)))
     assert calls <= 45
-    assert values < 130
-    assert size_bytes < 200 * len(rows) + 300_000
+    assert values < values_of_one_state + 100
 
     for _ in range(4):  # The log has a snapshot meanwhile.
-        calls, values, _ = cost_of(lambda: turn(cold, durability=durability))
+        calls, values = cost_of(lambda: turn(cold, durability=durability))
         assert calls <= 3
         assert values < 15
+
+
+def test_a_long_load_recommends_the_setting_once_unless_it_is_set(client, monkeypatch, caplog):
+    def load_twice():
+        for _ in range(2):
+            agent(StatehouseSaver(client)).get_state(THREAD)
+        return [record.message for record in caplog.records if SETTING in record.message]
+
+    graph = agent(StatehouseSaver(client))
+    turn(graph, "files")
+    turns(graph, 3)
+    ancestor_count = len(configs_of(graph.checkpointer)) - 1
+    monkeypatch.setattr(deltas, "_has_recommended_snapshots", threading.Event())
+    monkeypatch.delenv(SETTING, raising=False)
+    monkeypatch.setattr(deltas, "_SLOW_LOAD_ANCESTORS", ancestor_count)
+    assert load_twice() == []
+
+    monkeypatch.setattr(deltas, "_SLOW_LOAD_ANCESTORS", ancestor_count - 1)
+    monkeypatch.setenv(SETTING, "5000")
+    assert load_twice() == []
+
+    monkeypatch.delenv(SETTING)
+    (warning,) = load_twice()
+    assert f"thread 't' read {ancestor_count} earlier checkpoints" in warning
 
 
 def test_update_state_reads_its_ancestors_in_batches(client, monkeypatch):
