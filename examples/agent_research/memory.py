@@ -55,10 +55,10 @@ class Memory:
         session = Session(uuid.uuid4().hex[:8], question, directory, [], None)
         prefix = f"session/{session.id}"
         with self._transaction(session.id, "asked") as tx:
-            tx.write(self._agent_id, CURRENT, {"id": session.id})
+            tx.put(self._agent_id, CURRENT, {"id": session.id})
             request = {"question": question, "directory": directory}
-            tx.write(self._agent_id, f"{prefix}/question", request, if_absent=True)
-            tx.write(self._agent_id, f"{prefix}/plan", {"steps": outline}, if_absent=True)
+            tx.put(self._agent_id, f"{prefix}/question", request, if_absent=True)
+            tx.put(self._agent_id, f"{prefix}/plan", {"steps": outline}, if_absent=True)
         self._report("asked", tx, [CURRENT, f"{prefix}/question", f"{prefix}/plan"])
         return session
 
@@ -94,7 +94,7 @@ class Memory:
         key = _step_key(session.id, number)
         with self._transaction(session.id, "decided", number) as tx:
             record = {"action": action.to_dict(), "done": False}
-            tx.write(self._agent_id, key, record, if_absent=True)
+            tx.put(self._agent_id, key, record, if_absent=True)
         self._report("decided", tx, [key])
 
     def finish(self, session: Session, number: int, step: Step) -> None:
@@ -103,9 +103,9 @@ class Memory:
         result_key = _result_key(session.id, number, step.action)
         with self._transaction(session.id, "done", number) as tx:
             outcome = {"tool": step.action.tool, "result": step.result}
-            tx.write(self._agent_id, result_key, outcome, if_absent=True)
+            tx.put(self._agent_id, result_key, outcome, if_absent=True)
             record = {"action": step.action.to_dict(), "done": True}
-            tx.write(self._agent_id, key, record, if_version=1)
+            tx.put(self._agent_id, key, record, if_version=1)
         self._report("done", tx, [result_key, key])
 
     def reset(self) -> int:

@@ -378,7 +378,7 @@ def _disagreements(survey: Survey) -> Iterator[Problem]:
             continue
         pair = f"{node.name} and {other.name}"
         if node.commit_ts == other.commit_ts and node.chain_head != other.chain_head:
-            message = f"{pair} differ at commit_ts {node.commit_ts}: run `statehousectl verify`"
+            message = f"{pair} differ at commit {node.commit_ts}: run `statehousectl verify`"
             yield Problem("error", "", f"{pair} differ", message, _DISAGREEMENT)
         # A membership entry takes effect when appended, so compare only fully applied logs.
         is_same_log = (

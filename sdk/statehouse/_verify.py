@@ -163,12 +163,12 @@ class Chain:
         """Verify the next event and move to it. Returns a description of the mismatch, or None."""
         commit_ts = self.commit_ts + 1
         if previous_hash != self.chain_hash:
-            expected = f"the hash of commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
+            expected = f"the hash of commit {self.commit_ts} is {self.chain_hash.hex()}"
             return f"its previous hash is {previous_hash.hex()}, but {expected}"
         if _hash(previous_hash, body) != event_hash:
             return f"its hash {event_hash.hex()} does not match its body"
         if not has_commit_ts(body, commit_ts):
-            return f"its body does not belong to commit_ts {commit_ts}"
+            return f"its body does not belong to commit {commit_ts}"
         self.commit_ts, self.chain_hash = commit_ts, event_hash
         return None
 
@@ -241,7 +241,7 @@ def check_event(event: ReplayEvent, *, complete: bool = False) -> str | None:
         return str(error)
     reported_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
     if (body.commit_ts, body.committed_at_us) != (event.commit_ts, reported_at_us):
-        return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
+        return f"its body belongs to commit {body.commit_ts} at {body.committed_at_us} us"
     if (body.txn_id, body.metadata) != (event.txn_id, _body_metadata(event.metadata)):
         return "its transaction id or metadata is not what was committed"
     if body.user != event.user:
@@ -279,7 +279,7 @@ def _check_order(
     event: ReplayEvent, last_commit_ts: int, chain_hash: bytes, *, first: bool, complete: bool
 ) -> str | None:
     if event.commit_ts <= last_commit_ts:
-        return f"it is out of order, after commit_ts {last_commit_ts}"
+        return f"it is out of order, after commit {last_commit_ts}"
     is_consecutive = event.commit_ts == last_commit_ts + 1
     if event.proof is not None and event.proof.trimmed_from:
         # More may have been trimmed since the previous event was read.
@@ -290,7 +290,7 @@ def _check_order(
         if is_consecutive:
             return None
     if complete and not is_consecutive and not first:
-        return f"the events between commit_ts {last_commit_ts} and it are missing"
+        return f"the events between commit {last_commit_ts} and it are missing"
     has_previous_hash = is_consecutive and (not first or event.commit_ts == 1)
     if has_previous_hash and event.proof is not None and event.proof.previous_hash != chain_hash:
         actual = event.proof.previous_hash.hex()

@@ -151,7 +151,7 @@ def test_the_conversation_in_python(application):
 
 def test_the_conversation_in_replay(application):
     line = re.compile(
-        r"ts=\d+  (?:\[.*?\]  )?(user|assistant|tool|system)\b[^:\n]*: (.*?)(?:; calls .*)?$",
+        r"commit=\d+  (?:\[.*?\]  )?(user|assistant|tool|system)\b[^:\n]*: (.*?)(?:; calls .*)?$",
         re.MULTILINE,
     )
     for thread in application.threads:

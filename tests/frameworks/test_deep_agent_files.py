@@ -331,7 +331,7 @@ def test_replay_names_subagents_calls_and_files(client, agent, ctl):
     session = ctl("replay", "t", "--step", "--start-ts", at, stdin="s files\ns /plan.md\n")
     assert "      -two\n      +three\n" in session
     assert "4 files\n  /a.md  1 line\n" in session
-    assert f"/plan.md  last changed at commit_ts {at}\none\nthree\n" in session
+    assert f"/plan.md  last changed at commit {at}\none\nthree\n" in session
 
 
 def test_the_console_opens_a_file_and_the_step_that_last_changed_it(agent, page, browser):

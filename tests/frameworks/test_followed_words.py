@@ -677,7 +677,7 @@ def test_each_printed_commit_leads_to_the_calls_of_its_step(
 
     shown = explain(capsys, "t", "--text", words, "--full")
     printed = {}
-    for commit in set(re.findall(r"ts=(\d+)", shown)):
+    for commit in set(re.findall(r"commit=(\d+)", shown)):
         code = main.run(["-o", "json", "explain", "t", "--at", commit, "--request"])
         output = capsys.readouterr()
         requests = json.loads(output.out) if code == 0 else []
@@ -1077,7 +1077,7 @@ def test_the_first_and_the_last_of_many_removals_are_shown(saver, follow, capsys
 
     say(chain(MessagesState, trim).compile(checkpointer=saver), *[ALLERGY] * 9)
     removals = [item for item in follow("peanuts")["findings"] if item["kind"] == "removed"]
-    shown = re.findall(r"removed \[trim\] ts=(\d+)", explain(capsys, "t", "--text", "peanuts"))
+    shown = re.findall(r"removed \[trim\] commit=(\d+)", explain(capsys, "t", "--text", "peanuts"))
     assert shown == [str(removals[index]["commit_ts"]) for index in (0, -1)]
 
 

@@ -130,7 +130,7 @@ def test_impact_shows_the_answers_and_does_not_count_the_correction(browser, cli
     printed = ctl("impact", *ADDRESS, "--version", "2")
     assert "was read by 2 commits in 2 agents" in printed
     assert printed.count(f"then assistant: I will send it to **{bot.GIFT_ADDRESS}**") == 2
-    assert f"replaced by ts={tx.commit_ts}" in printed
+    assert f"replaced by commit {tx.commit_ts}" in printed
 
 
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])

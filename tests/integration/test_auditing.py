@@ -18,7 +18,7 @@ from statehouse import check_events
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-FORGERY = "x  login=grace\ncommit_ts 999  login=grace"
+FORGERY = "x  login=grace\ncommit 999  login=grace"
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,7 @@ def test_nothing_that_a_client_names_can_imitate_a_login_or_start_a_line(secure,
     ):
         text = ctl(*command)
         assert set(re.findall(r"login=(\w+)", text)) == {"cleo"}, text
-        assert "\ncommit_ts 999" not in text
+        assert "\ncommit 999" not in text
 
 
 def test_the_erasure_log_names_who_erased(secure, ctl):

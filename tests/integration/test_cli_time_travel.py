@@ -76,7 +76,7 @@ def test_history_blame_and_explain_trace_a_value_to_its_sources(ctl, agent_id, c
 
 def test_point_can_be_a_commit_ts_a_timestamp_or_a_label(ctl, agent_id, commit_timestamps):
     assert ctl.output("label", "set", agent_id, "before", "--at", str(commit_timestamps[0])) == (
-        f"before is commit_ts {commit_timestamps[0]}\n"
+        f"before is commit {commit_timestamps[0]}\n"
     )
     timestamp = _json(ctl, "get", agent_id, "plan", "--version", "1")["committed_at"]
     for point in (str(commit_timestamps[0]), timestamp, "before"):
@@ -148,10 +148,10 @@ def test_replay_step_reads_commands_from_stdin(ctl, agent_id, commit_timestamps)
     result = ctl("replay", agent_id, "--step", stdin=commands)
     assert result.returncode == 0, result.stderr
     lines = result.stdout.splitlines()
-    steps = [int(line.split()[1]) for line in lines if line.startswith("commit_ts ")]
+    steps = [int(line.split()[1]) for line in lines if line.startswith("commit ")]
     assert steps == [*commit_timestamps, commit_timestamps[1], commit_timestamps[0]]
     assert '      ~ way: "north" -> "south"' in lines
-    assert lines[-2] == f"state at commit_ts {commit_timestamps[0]}: 1 key"
+    assert lines[-2] == f"state at commit {commit_timestamps[0]}: 1 key"
     assert result.stderr.splitlines() == [
         "this is the last event",
         "this is the first event",
@@ -293,7 +293,7 @@ def test_verify_names_the_tampered_node_and_event(fresh_cluster, agent_id):
         result = ctl("verify", *scope)
         assert result.returncode == 1
         assert result.stderr.startswith("n2 at ")
-        assert "commit_ts 4: the value of version 1 of key 'k3' has the wrong hash" in result.stderr
+        assert "commit 4: the value of version 1 of key 'k3' has the wrong hash" in result.stderr
     report = json.loads(ctl("verify", "-o", "json").stdout)
     assert [(node["name"], node["bad_commit_ts"]) for node in report["nodes"]] == [
         ("n1", None),

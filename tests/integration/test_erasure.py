@@ -125,7 +125,7 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         cluster.stop_node(3)
         erased = client.erase("person", key="name", reason="she asked for it", timeout=0)
         assert "n3" in erased.waiting
-        assert f"commit_ts {erased.commit_ts}; waiting for the disks of" in caplog.text
+        assert f"commit {erased.commit_ts}; waiting for the disks of" in caplog.text
         result = Shell(cluster)(
             "erase", "person", "--key", "name", "--reason", "r", "--wait", "0.1"
         )

@@ -296,7 +296,7 @@ def test_the_async_client_and_the_cli(server, client, capsys):
     assert run([*options, "impact", "policy", "limit", "--limit", "1"]) == 0
     printed = capsys.readouterr()
     assert printed.out.startswith("policy/limit v1 was read by 1 commit in 1 agent\n")
-    assert f"ts={commits[0]}  agent=clerk  wrote decision" in printed.out
+    assert f"commit={commits[0]}  agent=clerk  wrote decision" in printed.out
     assert f"--version 1 --after {commits[0]}" in printed.err
     assert run([*options, "-o", "json", "impact", "policy", "limit"]) == 0
     assert [row["commit_ts"] for row in json.loads(capsys.readouterr().out)["readers"]] == commits

@@ -92,7 +92,7 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     answers = " ".join(line for line in lines if line.startswith("  > "))
     assert "Start with docs/other.md" in answers
     assert "Start with docs/page.md" in answers
-    replayed = [line for line in lines if line.startswith("  ts=")]
+    replayed = [line for line in lines if line.startswith("  commit=")]
     tool, tool_done, plan, answer, answer_done = [line.rpartition("  ")[2] for line in replayed]
     assert tool.startswith('{"tool":"write_report"')
     assert tool_done == answer_done == "done: false -> true"

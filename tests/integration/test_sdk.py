@@ -274,3 +274,30 @@ class TestClusterOperations:
             assert eventually(transfer).name == successor
             assert put(client, agent_id, "k") == 2
             eventually(lambda: cluster.node(cluster.leader() or 1).name == successor)
+
+
+def test_put_if_absent_keeps_an_existing_value(client: Statehouse, agent_id: str) -> None:
+    client.put(agent_id, "owner", "ada", if_absent=True)
+    with pytest.raises(ConflictError):
+        client.put(agent_id, "owner", "bob", if_absent=True)
+    assert client.get(agent_id, "owner") == "ada"
+
+
+def test_a_function_that_returns_its_transaction_gives_the_commit(
+    cluster: LocalCluster, agent_id: str
+) -> None:
+    def approve(tx):
+        tx.put(agent_id, "approved", True)
+        return tx
+
+    with Statehouse(cluster.endpoints) as client:
+        commit_ts = client.transact(approve).commit_ts
+        assert commit_ts == client.get_state(agent_id, "approved").commit_ts
+
+
+def test_caused_by_none_means_no_cause(cluster: LocalCluster, agent_id: str) -> None:
+    with Statehouse(cluster.endpoints) as client:
+        client.put(agent_id, "order", 1, caused_by=None)
+        assert client.effect(agent_id, "run", "pay", lambda *_: "paid", caused_by=None) == "paid"
+        order, started = list(client.replay(agent_id))[:2]
+        assert order.metadata.caused_by == started.metadata.caused_by == ()

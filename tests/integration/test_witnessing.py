@@ -298,7 +298,7 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
     with secure.restored(Path("all.backup").absolute(), "--at", str(head.commit_ts)) as node:
         result = witness("--url", node.client_address)
     assert result["bad_commit_ts"] == head.commit_ts + 1
-    assert f"claims a restore or recovery at commit_ts {head.commit_ts}." in result["fault"]
+    assert f"claims a restore or recovery at commit {head.commit_ts}." in result["fault"]
 
 
 def test_a_leader_whose_clock_is_behind_raises_no_alarm(secure, loan, witness):

@@ -55,7 +55,7 @@ async def wait_until_cleared(
 
 def _describe(progress: ErasureStatus) -> str:
     return (
-        f"the erasure committed at commit_ts {progress.commit_ts}; "
+        f"the erasure committed at commit {progress.commit_ts}; "
         f"waiting for the disks of {', '.join(progress.waiting)}"
     )
 

@@ -61,7 +61,7 @@ class IdempotencyKey:
 
     def committed_error(self, commit_ts: int) -> errors.AlreadyCommittedError:
         return errors.AlreadyCommittedError(
-            f"idempotency key {self._name!r} already committed at commit_ts {commit_ts};"
+            f"idempotency key {self._name!r} already committed at commit {commit_ts};"
             " this call wrote nothing: treat the request as done",
             commit_ts,
         )

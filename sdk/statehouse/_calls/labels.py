@@ -18,7 +18,7 @@ async def set_label(
     if point.commit_ts == 0:
         raise errors.InvalidRequestError(
             f"label {name!r} would point to the empty state before the first commit; commit"
-            " something first, or use commit_ts 1 or later"
+            " something first, or use commit 1 or later"
         )
     tx.label(agent_id, name, point.commit_ts)
     await committed(session, tx, f"label {name!r}", "set it again, which is idempotent")

@@ -131,7 +131,7 @@ async def events(
     if progress:
         yield (Progress(latest),)
     raise WatchTimeoutError(
-        f"the timeout of {timeout_s:g} s has passed, and all events up to commit_ts {latest} were"
+        f"the timeout of {timeout_s:g} s has passed, and all events up to commit {latest} were"
         " delivered; to wait longer, continue after that commit",
         latest,
     )

@@ -25,7 +25,7 @@ async def require_reached(session: Session, key: RetryKey) -> None:
         await session.unary("GetMany", state.GetManyRequest())
     if key.born_at > session.reached_commit_ts:
         raise RetryKeyExpiredError(
-            f"the retry key has commit_ts {key.born_at}, which this cluster has not reached; it may"
+            f"the retry key has commit {key.born_at}, which this cluster has not reached; it may"
             " have been restored from a backup. Nothing was written; use a new key with a recent"
             " commit_ts"
         )
@@ -51,7 +51,7 @@ async def first_event(
 
 def committed_error(commit_ts: int) -> errors.AlreadyCommittedError:
     return errors.AlreadyCommittedError(
-        f"this retry key already committed at commit_ts {commit_ts}; this call wrote nothing:"
+        f"this retry key already committed at commit {commit_ts}; this call wrote nothing:"
         " treat the request as done",
         commit_ts,
     )

@@ -318,7 +318,7 @@ def check(settings: Settings, user: str, verb: str, scope: str) -> None:
 def audit(settings: Settings) -> None:
     """Show who changed access control and retention rules."""
     settings.show_table(
-        ("TIME", "COMMIT_TS", "BY", "CHANGE", "REASON"),
+        ("TIME", "COMMIT", "BY", "CHANGE", "REASON"),
         settings.client.auth.audit_log(with_retention=True),
         lambda event: (
             format_ts(event.committed_at),

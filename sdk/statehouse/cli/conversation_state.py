@@ -33,10 +33,10 @@ def state_text(client: Statehouse, agent: str, event: ReplayEvent, name: str) ->
     files = files_in(state)
     if name in files:
         _, origin = last_changes(client, agent, step, name, None)
-        note = f"  last changed at commit_ts {origin.step.commit_ts}" if origin else ""
+        note = f"  last changed at commit {origin.step.commit_ts}" if origin else ""
         return f"{one_line(name)}{note}\n{file_text(files[name])}"
     if not name:
-        heading = f"state at commit_ts {event.commit_ts} (--raw shows the stored keys)"
+        heading = f"state at commit {event.commit_ts} (--raw shows the stored keys)"
         return "\n".join([heading, *_listing(state)])
     if name == FILES and files:
         return "\n".join([counted(len(files), "file"), *_listing({FILES: files})])

@@ -99,7 +99,7 @@ def dump(
             )
             if target and not count:
                 settings.require_agent(agent)
-        output.note(f"{count} events of {agent} up to commit_ts {head.commit_ts}")
+        output.note(f"{count} events of {agent} up to commit {head.commit_ts}")
         return
     snapshot = client.snapshot(agent, at=at)
     if target and not snapshot.records:
@@ -110,7 +110,7 @@ def dump(
     destination = f", in {target}" if target else ""
     output.note(
         f"{counted(len(snapshot.records), 'key')} of {agent} "
-        f"at commit_ts {snapshot.commit_ts}{destination}"
+        f"at commit {snapshot.commit_ts}{destination}"
     )
 
 
@@ -164,10 +164,12 @@ def _open_output(target: Path | None) -> Iterator[IO[str]]:
 
 def _text(snapshot: Snapshot) -> str:
     head = f"agent {snapshot.agent_id}, namespace {snapshot.namespace}"
-    lines = [output.escape(f"# {head}, commit_ts {snapshot.commit_ts}")]
+    lines = [output.escape(f"# {head}, commit {snapshot.commit_ts}")]
     for key, record in snapshot.records.items():
         encoded = json.dumps(value_to_dict(record.value), ensure_ascii=False)
-        lines.append(output.escape(f"{key}  v={record.version}  ts={record.commit_ts}  {encoded}"))
+        lines.append(
+            output.escape(f"{key}  v={record.version}  commit={record.commit_ts}  {encoded}")
+        )
     return "\n".join(lines)
 
 

@@ -34,7 +34,7 @@ def print_followed_words(
 
 def _lines(row: Row, namespace: str) -> Iterator[str]:
     """Yield the lines of a row. They are escaped and styled."""
-    parts = [f"[{row.node}]", f"ts={row.commit_ts}" if row.commit_ts else "", row.detail]
+    parts = [f"[{row.node}]", f"commit={row.commit_ts}" if row.commit_ts else "", row.detail]
     yield escape(f"{row.label:{_LABEL_WIDTH}}" + one_line("  ".join(filter(None, parts))))
     indent = " " * (_LABEL_WIDTH + 2)
     if row.passage is not None:

@@ -61,7 +61,7 @@ class NewErasure(NamedTuple):
 
     def __str__(self) -> str:
         author = format_author(self.actor, self.login, self.reason)
-        return "  ".join([f"ts={self.commit_ts}", f"agent={one_line(self.agent_id)}", *author])
+        return "  ".join([f"commit={self.commit_ts}", f"agent={one_line(self.agent_id)}", *author])
 
 
 class KeptReport(NamedTuple):
@@ -198,7 +198,7 @@ class KeptNamespaces:
             count = tally.counts[name]
             if count.old_digest.hex() == saved.digest:
                 continue
-            span = f"up to commit_ts {self._saved.through}"
+            span = f"up to commit {self._saved.through}"
             if count.old_commits < saved.commits:
                 lost = saved.commits - count.old_commits
                 return f"the kept namespace {name!r} has lost {lost} of its commits {span}"

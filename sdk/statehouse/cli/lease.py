@@ -16,7 +16,7 @@ def lease() -> None:
 def list_leases(settings: Settings, agent: str | None) -> None:
     """List the active leases of AGENT, or of the whole namespace."""
     settings.show_table(
-        ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT_TS"),
+        ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT"),
         settings.client.leases.list(agent),
         lambda holder: (
             holder.agent_id,

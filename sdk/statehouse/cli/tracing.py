@@ -379,7 +379,7 @@ def summary(trace: Trace) -> str:
 
 def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     """Yield where a text came from, and what else that turn read or wrote."""
-    parts = [f"ts={origin.commit_ts}", format_ts(origin.committed_at)]
+    parts = [f"commit={origin.commit_ts}", format_ts(origin.committed_at)]
     if origin.thread:
         parts.append(f"thread={origin.thread}")
     parts += [f"user={user}" for user in origin.users]

@@ -57,7 +57,7 @@ def watch(
     ) as subscription:
         if after not in (None, subscription.position):
             output.note(
-                f"resuming cursor {name} after commit_ts {subscription.position}; "
+                f"resuming cursor {name} after commit {subscription.position}; "
                 f"to start over: statehousectl cursor delete {name}"
             )
         for event in islice(subscription, maximum):

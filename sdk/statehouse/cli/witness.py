@@ -73,7 +73,7 @@ class Witness:
         saved = self._file.read(_HASH_BYTES)
         if saved == _LOST:
             raise click.ClickException(
-                f"{self.path} is damaged at commit_ts {commit_ts}; nothing was changed. Use an"
+                f"{self.path} is damaged at commit {commit_ts}; nothing was changed. Use an"
                 " earlier copy of it"
             )
         return None if saved == _UNSEEN else saved
@@ -83,7 +83,7 @@ class Witness:
         saved = self.hash_at(commit_ts)
         if saved is not None and saved != event_hash:
             raise HistoryRewrittenError(
-                f"commit_ts {commit_ts} differs from what {self.path} has witnessed", commit_ts
+                f"commit {commit_ts} differs from what {self.path} has witnessed", commit_ts
             )
         return saved is not None
 
@@ -114,13 +114,13 @@ class Witness:
                 new_hashes.write(event_hash)
         if last < self.commit_ts and not first_unconfirmed:
             raise HistoryRewrittenError(
-                f"commit_ts {last + 1} is missing: {self.path} has witnessed the history up to"
-                f" commit_ts {self.commit_ts}",
+                f"commit {last + 1} is missing: {self.path} has witnessed the history up to"
+                f" commit {self.commit_ts}",
                 last + 1,
             )
         if first_unconfirmed:
             raise HistoryRewrittenError(
-                f"commit_ts {first_unconfirmed} exists, but {self.path} has witnessed that it was"
+                f"commit {first_unconfirmed} exists, but {self.path} has witnessed that it was"
                 " trimmed",
                 first_unconfirmed,
             )
@@ -170,7 +170,7 @@ def in_time_order(links: Iterable[Link], on_commit: Callable[[Link, Body], None]
         try:
             body = body_of(link.body)
         except BodyError as error:
-            raise HistoryRewrittenError(f"commit_ts {link.last}: {error}", link.last) from None
+            raise HistoryRewrittenError(f"commit {link.last}: {error}", link.last) from None
         if body.committed_at_us < previous_us:
             raise back_dated_error(link.last, previous_ts)
         previous_ts, previous_us = link.last, body.committed_at_us
@@ -179,7 +179,7 @@ def in_time_order(links: Iterable[Link], on_commit: Callable[[Link, Body], None]
 
 def back_dated_error(commit_ts: int, earlier_ts: int) -> HistoryRewrittenError:
     """Return the error for a commit whose time is before that of an earlier one."""
-    message = f"commit_ts {commit_ts} is back-dated: its time is before that of commit_ts"
+    message = f"commit {commit_ts} is back-dated: its time is before that of commit"
     return HistoryRewrittenError(f"{message} {earlier_ts}", commit_ts)
 
 

@@ -169,7 +169,7 @@ class Tree:
         """Return the lines of the commit that set the key, without its description."""
         root = self._explanation.root
         if root is None:
-            return [f"{self._location} was not written by commit_ts {self._explanation.served_at}"]
+            return [f"{self._location} was not written by commit {self._explanation.served_at}"]
         writes = [] if root.commit_ts in self._descriptions else self._write_lines(root)
         headline = f"{self._location} was set by {_commit_text(root)}"
         return [headline, *(f"  {line}" for line in writes)]
@@ -211,9 +211,9 @@ class Tree:
         if edge.commit_ts is None:
             return [edge.label]
         if commit is None:
-            source = f"{edge.commit_ts} (omitted)"
+            source = f"commit {edge.commit_ts} (omitted)"
         else:
-            source = f"{edge.commit_ts} (above)" if is_repeat else _commit_text(commit)
+            source = f"commit {edge.commit_ts} (above)" if is_repeat else _commit_text(commit)
         if not edge.reads:
             return [f"{edge.label} {source}"]
         is_observed = edge.reads[0].observed
@@ -292,7 +292,9 @@ class Tree:
 
 def _edges(commit: ExplainedCommit) -> list[_Edge]:
     edges = [_Edge("caused by", cause) for cause in commit.metadata.caused_by]
-    edges += [_Edge(one_line(f"scanned {scan} at {scan.commit_ts}")) for scan in commit.ranges]
+    edges += [
+        _Edge(one_line(f"scanned {scan} at commit {scan.commit_ts}")) for scan in commit.ranges
+    ]
     # List the reads recorded by `observe` first. The other edges lead to all earlier steps of the
     # conversation, whose long subtrees would make these reads hard to find.
     edges += _read_edges([read for read in commit.reads if read.observed])
@@ -338,6 +340,6 @@ def _names(reads: Sequence[Read]) -> str:
 
 def _commit_text(commit: ExplainedCommit) -> str:
     if commit.trimmed:
-        return f"{commit.commit_ts} (trimmed)"
+        return f"commit {commit.commit_ts} (trimmed)"
     attribution = format_metadata(commit.metadata, commit.login)
-    return "  ".join([str(commit.commit_ts), format_ts(commit.committed_at), *attribution])
+    return "  ".join([f"commit {commit.commit_ts}", format_ts(commit.committed_at), *attribution])

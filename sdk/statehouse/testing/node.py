@@ -204,5 +204,5 @@ class NodeReport:
         if status is None:
             return f"{prefix}  pid {self.pid}  not responding"
         state = "serving" if self.serving else f"{status.lifecycle}, not serving"
-        progress = f"term {status.term}  commit_ts {status.commit_ts}"
+        progress = f"term {status.term}  commit {status.commit_ts}"
         return f"{prefix}  pid {self.pid}  {status.role}  {state}  {progress}"

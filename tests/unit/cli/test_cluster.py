@@ -88,7 +88,7 @@ def test_cluster_without_a_leader_fails_the_status(status):
         ("n1", {"members": (*MEMBERS[:2], member(3, lagging=True))}, "n3 is lagging behind"),
         ("n3", {"lifecycle": "draining"}, "n3 is draining and not serving"),
         ("n3", {"name": "n1", "node_uuid": "uuid-1"}, "another node, n1, responds at its address"),
-        ("n3", {"chain_head": b"x" * 32}, "n1 and n3 differ at commit_ts 0"),
+        ("n3", {"chain_head": b"x" * 32}, "n1 and n3 differ at commit 0"),
         ("n3", {"members": (member(1), member(3))}, "same log but different members"),
         ("n1", {"role": "follower"}, "a leader election is in progress"),
     ],

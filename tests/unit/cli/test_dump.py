@@ -31,7 +31,7 @@ def test_dump_to_a_file_reports_the_commit(ctl, ts, sample_data, tmp_path):
     file = tmp_path / "dump.json"
     result = ctl("dump", "a", "-o", file)
     assert (result.code, result.out) == (0, "")
-    assert result.err == f"3 keys of a at commit_ts {ts(3)}, in {file}\n"
+    assert result.err == f"3 keys of a at commit {ts(3)}, in {file}\n"
     assert len(json.loads(file.read_text())) == 3
 
 
@@ -41,7 +41,7 @@ def test_dump_at_an_earlier_point(ctl, ts, sample_data):
 
 def test_dump_as_text_has_one_line_per_key(ctl, client, ts, sample_data):
     header, *lines = ctl("dump", "a", "--format", "text").lines
-    assert header == f"# agent a, namespace {client.namespace}, commit_ts {ts(3)}"
+    assert header == f"# agent a, namespace {client.namespace}, commit {ts(3)}"
     assert len(lines) == 3
 
 

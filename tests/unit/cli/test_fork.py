@@ -12,7 +12,7 @@ def sample_data(ctl):
 
 
 def test_fork_starts_with_the_state_of_its_parent(ctl, client, ts, sample_data):
-    assert ctl("fork", "a", "b", "--at", ts(1)).out == f"forked b from a at commit_ts {ts(1)}\n"
+    assert ctl("fork", "a", "b", "--at", ts(1)).out == f"forked b from a at commit {ts(1)}\n"
     assert client.get("b", "goal") == "north"
     assert "agent=a" in ctl("history", "b", "goal").out
     fork = json.loads(ctl("fork", "b", "c", "-o", "json").out)
@@ -33,11 +33,11 @@ def test_lineage_lists_ancestors_and_forks(ctl, ts, sample_data):
     assert ctl("lineage", "a").lines == [
         "Agent a is not a fork.",
         "Forks of a: 1",
-        f"  • b at commit_ts {ts(1)}",
+        f"  • b at commit {ts(1)}",
     ]
     assert ctl("lineage", "c").lines == [
-        f"c is a fork of b at commit_ts {ts(3)}, created by commit {ts(4)}",
-        f"b is a fork of a at commit_ts {ts(1)}, created by commit {ts(3)}",
+        f"c is a fork of b at commit {ts(3)}, created by commit {ts(4)}",
+        f"b is a fork of a at commit {ts(1)}, created by commit {ts(3)}",
         "Forks of c: 0",
     ]
     document = json.loads(ctl("lineage", "c", "-o", "json").out)
@@ -54,7 +54,7 @@ def forked(client, ts):
 
 
 def test_merge_reports_what_it_wrote(ctl, client, ts, forked):
-    base = f"common base: a at commit_ts {ts(1)}"
+    base = f"common base: a at commit {ts(1)}"
     assert ctl("merge", "b", "a", "--dry-run").lines[-1] == f"would write 2 keys; {base}"
     assert client.list_keys("a") == ["draft"]
     result = ctl("merge", "b", "a", "--reason", "it was right")
@@ -62,7 +62,7 @@ def test_merge_reports_what_it_wrote(ctl, client, ts, forked):
     assert result.lines == [
         "  draft  deleted  (source)",
         '  goal  "south"  (source)',
-        f"merged 2 keys of b into a, commit_ts {ts(5)}; {base}",
+        f"merged 2 keys of b into a, commit {ts(5)}; {base}",
     ]
     (event,) = client.replay("a", last=1)
     assert (event.metadata.actor, event.metadata.reason) == ("statehousectl", "it was right")

@@ -17,8 +17,9 @@ def sample_data(ctl):
 def test_history_has_one_line_per_version(ctl, client, ts, sample_data):
     first, second = (format_ts(version.committed_at) for version in client.history("a", "goal"))
     assert ctl("history", "a", "goal").lines == [
-        f'v=1  ts={ts(1)}  {first}  {{"find":"water","where":"north"}}  statehousectl: it is dry',
-        f'v=2  ts={ts(2)}  {second}  {{"find":"water","where":"south"}}  statehousectl',
+        f'v=1  commit={ts(1)}  {first}  {{"find":"water","where":"north"}}'
+        "  statehousectl: it is dry",
+        f'v=2  commit={ts(2)}  {second}  {{"find":"water","where":"south"}}  statehousectl',
     ]
     assert ctl("history", "a", "draft").lines[-1].endswith("  deleted  statehousectl")
 
@@ -36,7 +37,7 @@ def test_history_of_an_unknown_key_fails(ctl):
 
 def test_blame_shows_the_commit_of_each_key_and_field(ctl, ts, sample_data):
     assert [line.split()[:3] for line in ctl("blame", "a").lines] == [
-        ["KEY", "VERSION", "COMMIT_TS"],
+        ["KEY", "VERSION", "COMMIT"],
         ["goal", "2", str(ts(2))],
         [".find", "1", str(ts(1))],
         [".where", "2", str(ts(2))],
@@ -95,11 +96,11 @@ def test_diff_of_two_agents(ctl, ts, sample_data):
 
 def test_label_can_be_used_as_a_point(ctl, ts, sample_data):
     result = ctl("label", "set", "a", "before", "--at", ts(1))
-    assert result.out == f"before is commit_ts {ts(1)}\n"
+    assert result.out == f"before is commit {ts(1)}\n"
     assert json.loads(ctl("get", "a", "goal", "--at", "before", "-o", "json").out)["version"] == 1
     assert "~ goal" in ctl("diff", "a", "before").out
     rows = [line.split()[:2] for line in ctl("label", "list", "a").lines]
-    assert rows == [["NAME", "COMMIT_TS"], ["before", str(ts(1))]]
+    assert rows == [["NAME", "COMMIT"], ["before", str(ts(1))]]
     assert json.loads(ctl("label", "list", "a", "-o", "json").out)[0]["name"] == "before"
     assert ctl("label", "delete", "a", "before").out == "deleted label before\n"
     result = ctl("get", "a", "goal", "--at", "before")
@@ -117,7 +118,7 @@ def test_label_list_without_labels(ctl):
 def test_a_printed_time_names_the_commit_that_it_just_misses(ctl, client, command):
     commit_ts = client.put("a", "k", 1)
     printed = ctl("history", "a", "k").lines[0].split("  ")[2]
-    assert f"{printed} is just before commit_ts {commit_ts}," in ctl(*command.split(), printed).err
+    assert f"{printed} is just before commit {commit_ts}," in ctl(*command.split(), printed).err
     exact = client.head(commit_ts).committed_at.isoformat()
     assert "just before" not in ctl(*command.split(), exact).err
     assert "just before" not in ctl("keys", "another", "--at", printed).err

@@ -126,7 +126,7 @@ def test_hash_mismatch_names_the_commit(ctl, tmp_path):
     (tmp_path / "file").write_text(_encode(EVENTS))
     result = ctl("verify", "--file", str(tmp_path / "file"))
     assert (result.code, result.out) == (1, "")
-    assert "commit_ts 3: its hash" in result.err
+    assert "commit 3: its hash" in result.err
     document = json.loads(ctl("verify", "--file", str(tmp_path / "file"), "-o", "json").out)
     assert (document["ok"], document["bad_commit_ts"]) == (False, 3)
 

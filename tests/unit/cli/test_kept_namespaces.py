@@ -34,7 +34,7 @@ def test_a_namespace_is_remembered_and_each_erasure_is_listed_once(client, verif
     client.erase("loan", key="card", reason="asked\nlogin=grace")
     summary, erasure = verify().lines[-2:]
     assert summary == f"kept {name}: 2 commits, no witnessed one lost, 1 new erasure"
-    assert erasure.startswith(f"  ts={client.head().commit_ts}  agent=loan  asked")
+    assert erasure.startswith(f"  commit={client.head().commit_ts}  agent=loan  asked")
     (kept,) = json.loads(verify("-o", "json").out)["witness"]["kept"]
     assert kept == {"namespace": name, "commits": 2, "created": False, "erasures": []}
 

@@ -141,7 +141,7 @@ def test_put_rejects_invalid_utf8_on_stdin(ctl, client):
 
 
 def test_put_reports_version_and_commit(ctl, ts):
-    assert ctl("put", "a", "k", 1).out == f"wrote k: version 1, commit_ts {ts(1)}\n"
+    assert ctl("put", "a", "k", 1).out == f"wrote k: version 1, commit {ts(1)}\n"
     document = json.loads(ctl("put", "a", "k", 2, "-o", "json").out)
     assert document == {"agent_id": "a", "key": "k", "version": 2, "commit_ts": ts(2)}
 
@@ -178,7 +178,7 @@ def test_unknown_outcome_explains_how_to_check(ctl, fail):
 
 def test_delete_leaves_a_tombstone(ctl, client, ts):
     ctl("put", "a", "k", 1)
-    assert ctl("delete", "a", "k").out == f"deleted k: version 2, commit_ts {ts(2)}\n"
+    assert ctl("delete", "a", "k").out == f"deleted k: version 2, commit {ts(2)}\n"
     assert list(client.replay("a"))[1].operations[0].deleted
 
 
@@ -189,13 +189,13 @@ def test_delete_of_a_missing_key_fails_and_writes_nothing(ctl, client, ts):
 
 
 def test_increment_accepts_a_negative_amount(ctl, ts):
-    assert ctl("increment", "a", "n").out == f"n is 1: version 1, commit_ts {ts(1)}\n"
+    assert ctl("increment", "a", "n").out == f"n is 1: version 1, commit {ts(1)}\n"
     assert json.loads(ctl("increment", "a", "n", -5, "-o", "json").out)["value"] == -4
 
 
 def test_revert_reports_the_new_commit(ctl, client, ts, sample_data):
     result = ctl("revert", "a", ts(4), "--reason", "a mistake")
-    assert result.out == f"reverted commit {ts(4)} of agent a: commit_ts {ts(5)}\n"
+    assert result.out == f"reverted commit {ts(4)} of agent a: commit {ts(5)}\n"
     assert client.list_keys("a") == []
     assert json.loads(ctl("revert", "a", ts(5), "-o", "json").out) == {"commit_ts": ts(6)}
     assert ctl("revert", "a", 0).code == 2
@@ -205,4 +205,4 @@ def test_rollback_requires_a_point_and_reports_no_differences(ctl, ts):
     ctl("put", "a", "k", 1)
     assert "--at" in ctl("rollback", "a").err
     assert ctl("rollback", "a", "--at", ts(1)).out == "No differences; nothing was written.\n"
-    assert ctl("rollback", "a", "--at", 0).out == f"rolled back agent a: commit_ts {ts(2)}\n"
+    assert ctl("rollback", "a", "--at", 0).out == f"rolled back agent a: commit {ts(2)}\n"

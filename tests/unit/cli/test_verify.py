@@ -38,7 +38,7 @@ def test_progress_advances_while_values_are_scanned(client, monkeypatch, capsys)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     check_node(client, "", "n1", client.cluster.status().address)
     assert [line.strip() for line in capsys.readouterr().err.split("\r")[1:]] == [
-        "n1: 6 events checked, up to commit_ts 6",
+        "n1: 6 events checked, up to commit 6",
         "n1: 6 events checked; checking values, 1,000 so far",
         "n1: 6 events checked; checking values, 2,000 so far",
     ]
@@ -50,7 +50,7 @@ def test_nodes_that_agree_pass(render):
     assert [(row[0], row[2], row[3], row[5]) for row in rows] == [
         (node.name, "20", "20", "ok") for node in NODES
     ]
-    assert result.lines[-1] == "all 3 nodes hold the same history up to commit_ts 20"
+    assert result.lines[-1] == "all 3 nodes hold the same history up to commit 20"
     assert result.err == ""
 
 
@@ -60,7 +60,7 @@ def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatc
     checked = check_node(client, "", "n2", client.cluster.status().address)
     node_results = [NODES[0], checked._replace(address="host:2"), NODES[2]]
     result = render(report, Settings(), node_results, chain_hashes())
-    assert (result.code, result.err) == (1, "n2 at host:2: commit_ts 7: hash mismatch\n")
+    assert (result.code, result.err) == (1, "n2 at host:2: commit 7: hash mismatch\n")
     document = json.loads(render(report, Settings(output="json"), node_results, chain_hashes()).out)
     assert [node["bad_commit_ts"] for node in document["nodes"]] == [None, 7, None]
     assert document["compared_at"] == 20, "the other nodes are still compared in full"
@@ -70,14 +70,14 @@ def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatc
 def test_finds_the_commit_at_which_a_node_diverged(render, first):
     result = render(report, Settings(), NODES, chain_hashes(n1=first))
     assert result.code == 1
-    assert result.err == f"n1 at n1: commit_ts {first} differs from the event on n2\n"
+    assert result.err == f"n1 at n1: commit {first} differs from the event on n2\n"
 
 
 def test_lagging_node_does_not_hide_divergence_of_the_others(render):
     node_results = [passing_result("n1", through=1), *NODES[1:]]
     assert render(report, Settings(), node_results, chain_hashes()).code == 0
     result = render(report, Settings(), node_results, chain_hashes(n3=13))
-    assert (result.code, "commit_ts 13 differs from the event on n2" in result.err) == (1, True)
+    assert (result.code, "commit 13 differs from the event on n2" in result.err) == (1, True)
 
 
 def test_unreachable_node_fails(ctl, fail):

@@ -39,14 +39,14 @@ def test_every_commit_is_counted_once(path):
 
 def test_a_shorter_history_fails(path):
     extend(path, 1, 2, 3)
-    with pytest.raises(HistoryRewrittenError, match="commit_ts 2 is missing"):
+    with pytest.raises(HistoryRewrittenError, match="commit 2 is missing"):
         extend(path, 1)
 
 
 def test_a_commit_that_was_seen_as_trimmed_must_link_to_a_witnessed_one(path):
     extend(path, 1, (2, 4), 5)
     assert extend(path, 1, 2, 3, 4, 5) == Comparison(matched=5)
-    with pytest.raises(HistoryRewrittenError, match="commit_ts 2 exists"):
+    with pytest.raises(HistoryRewrittenError, match="commit 2 exists"):
         extend(path, 1, 2, (3, 4), 5)
 
 
@@ -78,7 +78,7 @@ def test_a_commit_must_not_be_older_than_an_earlier_one():
 
     links = [commit(1, 50), commit(2, 50), Link(3, 4, b"", True), commit(5, 60)]
     assert list(in_time_order(links, lambda *_: None)) == links
-    with pytest.raises(HistoryRewrittenError, match=r"commit_ts 5 is back-dated.*commit_ts 2"):
+    with pytest.raises(HistoryRewrittenError, match=r"commit 5 is back-dated.*commit 2"):
         list(in_time_order([*links[:3], commit(5, 49)], lambda *_: None))
 
 
@@ -90,7 +90,7 @@ def test_only_a_check_that_passed_appends(ctl, client, path, fail):
     assert saved[offset : offset + 32] == client.head(first).chain_hash
     client.put("a", "k", 2)
     for content, message in (
-        (saved[:offset] + b"x" * 32, f"commit_ts {first} differs"),
+        (saved[:offset] + b"x" * 32, f"commit {first} differs"),
         (saved[:offset] + bytes(32), "is damaged"),
         (b"my notes" * 20, "is not a witness"),
     ):

@@ -74,11 +74,11 @@ def test_connection_error_is_not_the_builtin():
         (
             {"expected_absent": True, "actual_version": 2, "actual_commit_ts": 9}
             | {"actual_exists": True},
-            "expected no value, found version 2 of commit_ts 9",
+            "expected no value, found version 2 of commit 9",
         ),
         (
             {"unchanged_since": 4, "actual_version": 2, "actual_commit_ts": 9},
-            "expected unchanged since commit_ts 4, found deleted at version 2 of commit_ts 9",
+            "expected unchanged since commit 4, found deleted at version 2 of commit 9",
         ),
     ],
 )

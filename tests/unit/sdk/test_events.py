@@ -21,7 +21,7 @@ from statehouse.models.events import (
 from statehouse.models.state import Snapshot, StateResult, state_hash
 
 TIMESTAMP = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
-LINE_PREFIX = "2026-03-04 05:06:07Z  ts=34"
+LINE_PREFIX = "2026-03-04 05:06:07Z  commit=34"
 
 
 def event(*operations, **fields):
@@ -46,7 +46,7 @@ def test_line_ends_with_actor_and_reason():
     (line,) = pretty(
         Operation("", None, 1, system_change=LabelChange("then", 5)), metadata=metadata
     )
-    assert line.endswith("SYSTEM  label then -> 5  me: it\\nrained  run=r1  tool=t1")
+    assert line.endswith("SYSTEM  label then -> commit 5  me: it\\nrained  run=r1  tool=t1")
 
 
 def test_delete_has_no_summary_and_a_padded_kind():

@@ -57,17 +57,17 @@ EXPLANATION = explanation_of(
 
 def test_a_tree_shows_causes_and_reads_and_each_commit_once():
     assert EXPLANATION.tree() == [
-        "a/goal was set by 9  2023-11-14 22:13:20Z  navigator: shortest\\nway",
+        "a/goal was set by commit 9  2023-11-14 22:13:20Z  navigator: shortest\\nway",
         "│  wrote a/goal v3 = 1",
-        "├─ caused by 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2",
+        "├─ caused by commit 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2",
         "│  │  wrote a/plan v3 = 1",
         '│  └─ read a/plan v1 = "old"',
-        "│        set by 5  2023-11-14 22:13:20Z",
-        "├─ caused by 5 (above)",
+        "│        set by commit 5  2023-11-14 22:13:20Z",
+        "├─ caused by commit 5 (above)",
         '│     wrote a/plan v1 = "old"',
         '├─ read a/plan v2 = "new"',
         "│     and a/stock v1",
-        "│     set by 7  2023-11-14 22:13:20Z",
+        "│     set by commit 7  2023-11-14 22:13:20Z",
         "└─ read a/gone (absent)",
     ]
 
@@ -84,7 +84,7 @@ def test_only_the_explained_key_is_shown_as_null():
 def test_omitted_commits_are_reported():
     truncated = explanation_of(commit(9, caused_by=(8,)), truncated=True)
     assert truncated.tree()[2:] == [
-        "└─ caused by 8 (omitted)",
+        "└─ caused by commit 8 (omitted)",
         "... and earlier commits: set a higher limit to see them",
     ]
 
@@ -92,7 +92,7 @@ def test_omitted_commits_are_reported():
 def test_a_key_never_written_has_nothing_to_explain():
     empty = explanation_of()
     assert empty.root is None
-    assert empty.tree() == ["a/goal was not written by commit_ts 90"]
+    assert empty.tree() == ["a/goal was not written by commit 90"]
 
 
 def test_a_long_chain_of_causes_is_shown():
@@ -140,9 +140,9 @@ def test_system_records_have_their_own_lines():
         "t", 9, [Operation("", None, 1, agent_id="a", system_change=change) for change in changes]
     )
     assert [line.partition("SYSTEM")[2].strip() for line in format_event_pretty(event)] == [
-        "label then -> 5",
+        "label then -> commit 5",
         "label then deleted",
-        "fork of parent at 4",
+        "fork of parent at commit 4",
         "cursor mailer -> 9",
         "cursor mailer deleted",
     ]

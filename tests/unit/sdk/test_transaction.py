@@ -210,7 +210,7 @@ class TestPreconditions:
         [
             ({"if_version": 2}, "expected version 2"),
             ({"if_absent": True}, "expected no value"),
-            ({"if_unchanged_since": 0}, "expected unchanged since commit_ts 0"),
+            ({"if_unchanged_since": 0}, "expected unchanged since commit 0"),
         ],
     )
     @pytest.mark.parametrize("verb", ["write", "delete"])

@@ -60,9 +60,7 @@ def test_retried_increment_has_no_result_after_erasure(run_with_client, monkeypa
 
         tasks = []
         monkeypatch.setattr(Node, "submit", submit_once)
-        with pytest.raises(
-            NotFoundError, match="committed at commit_ts 1, but its result was erased"
-        ):
+        with pytest.raises(NotFoundError, match="committed at commit 1, but its result was erased"):
             await client.increment("a", "n", 5)
 
     run_with_client(scenario)

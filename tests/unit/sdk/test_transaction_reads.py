@@ -219,8 +219,8 @@ def test_explain_includes_range_reads(run_with_client):
         assert [(read.key, read.commit_ts) for read in explanation.root.reads] == [("note/2", 2)]
         assert sorted(explanation.commits) == [2, 3]
         assert explanation.tree()[2:4] == [
-            "├─ scanned room/note/* from the end up to note/2 at 2",
-            "├─ scanned nobody/x/* at 2",
+            "├─ scanned room/note/* from the end up to note/2 at commit 2",
+            "├─ scanned nobody/x/* at commit 2",
         ]
         assert explanation.to_dict()["commits"][0]["ranges"][1]["agent_id"] == "nobody"
 

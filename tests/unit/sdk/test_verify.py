@@ -292,7 +292,7 @@ def test_forged_system_record_is_detected(number):
 def test_body_of_another_event_is_detected():
     events = make_history()
     mismatched_event = replace(events[1], proof=events[2].proof, hash=events[2].hash)
-    assert "commit_ts 3" in check_event(mismatched_event)
+    assert "commit 3" in check_event(mismatched_event)
 
 
 def test_malformed_body_with_a_valid_hash_is_detected():
@@ -354,7 +354,7 @@ class TestChain:
     def test_wrong_commit_ts_is_detected(self):
         _, body, _ = self.links()[1]
         event_hash = codec.event_hash(GENESIS, body)
-        assert "commit_ts 1" in Chain().advance(GENESIS, body, event_hash)
+        assert "commit 1" in Chain().advance(GENESIS, body, event_hash)
 
 
 def test_every_system_record_type_verifies_in_a_full_replay():

@@ -83,7 +83,7 @@ async def find_conversation(source: Source, path: str | None) -> tuple[Decoder, 
     decoder, paths = await detect(source)
     if decoder is None:
         raise NotFoundError(
-            f"agent {agent_id!r} has no conversation at commit_ts {source.commit_ts}; only the"
+            f"agent {agent_id!r} has no conversation at commit {source.commit_ts}; only the"
             " framework integrations write conversations"
         )
     if path is None:
