@@ -4,6 +4,7 @@ import { rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { Statehouse } from "../src/index.js";
+import { sleep } from "../src/waiting.js";
 import { gateway, nodeArguments, PACKAGE, run, temporaryDirectory } from "./helpers.js";
 
 /** Return the processes whose command line has all these texts. */
@@ -21,6 +22,19 @@ function scratch(): string {
   onTestFinished(() => rmSync(directory, { recursive: true }));
   return directory;
 }
+
+test("an attempt gets the whole timeout, because there is no other gateway", async () => {
+  let delayMs = 0;
+  const slowly = async (url: string, init: RequestInit) => {
+    await sleep(delayMs, init.signal ?? undefined);
+    return delayMs ? Response.json({ key: "k", exists: false, receipt: {} }) : fetch(url, init);
+  };
+  const client = new Statehouse(join(scratch(), "data"), { fetch: slowly });
+  await client.get("a", "k");
+  delayMs = 1100;
+  expect(await client.get("a", "k", { timeoutMs: 2000 })).toBeUndefined();
+  await client.close();
+});
 
 test("clients share a gateway, which restarts if it dies and stops with the last one", async () => {
   const directory = join(scratch(), "data");

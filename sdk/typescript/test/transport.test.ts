@@ -209,6 +209,15 @@ test("a gateway that hangs leaves time for the next", async () => {
   expect(await client.get("a", "k")).toBe(1);
 });
 
+test("a gateway that hangs leaves time for another behind the same URL", async () => {
+  const { server, url } = await silentServer();
+  const record = { key: "k", exists: true, value: 1, receipt: {} };
+  server.once("request", () => {
+    server.on("request", (_, response) => response.end(JSON.stringify(record)));
+  });
+  expect(await new Statehouse(url, { timeoutMs: 4000 }).get("a", "k")).toBe(1);
+});
+
 test("aborting a write that was sent leaves its outcome unknown", async () => {
   const { server, url } = await silentServer();
   const stop = new AbortController();
