@@ -1,8 +1,9 @@
-"""A TCP relay that can stop passing data, for network partitions without root."""
+"""A TCP relay that can stop or slow down data, for partitions and slow links without root."""
 
 import contextlib
 import socket
 import threading
+import time
 
 
 class Relay:
@@ -15,6 +16,10 @@ class Relay:
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._is_open = threading.Event()
         self._is_open.set()
+        self.response_bytes = 0
+        self.response_bytes_per_s: float | None = None
+        """The bandwidth from the target, which all connections share."""
+        self._downlink = threading.Lock()
 
     def __enter__(self):
         threading.Thread(target=self._accept, daemon=True).start()
@@ -41,18 +46,30 @@ class Relay:
 
     def _serve(self, client: socket.socket) -> None:
         with client, contextlib.suppress(OSError), socket.create_connection(self._target) as server:
-            responses = threading.Thread(target=self._copy, args=(server, client), daemon=True)
+            responses = threading.Thread(
+                target=self._copy, args=(server, client, True), daemon=True
+            )
             responses.start()
             self._copy(client, server)
             responses.join()
 
-    def _copy(self, source: socket.socket, destination: socket.socket) -> None:
+    def _copy(
+        self, source: socket.socket, destination: socket.socket, is_response: bool = False
+    ) -> None:
         with contextlib.suppress(OSError):
             destination.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(65536):
                 self._is_open.wait()
+                if is_response:
+                    self._pass_downlink(len(data))
                 destination.sendall(data)
         _shut_down(destination)
+
+    def _pass_downlink(self, size_bytes: int) -> None:
+        with self._downlink:
+            self.response_bytes += size_bytes
+            if self.response_bytes_per_s:
+                time.sleep(size_bytes / self.response_bytes_per_s)
 
 
 def _shut_down(connection: socket.socket) -> None:

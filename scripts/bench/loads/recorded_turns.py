@@ -72,7 +72,10 @@ class _Recorder:
         turn: _Turn = []
         send, wait = AsyncExchange.call, agents.model.wait
 
-        def recording_send(exchange: Any, field: str, request: Any, *limits: float) -> Any:
+        def recording_send(
+            exchange: Any, field: str, request: Any, *limits: float, **_options: bool
+        ) -> Any:
+            # Without the options, a large reply also arrives in one message.
             encoded = request if isinstance(request, bytes) else request.SerializeToString()
             call = _Call(_METHOD_OF_FIELD[field], encoded)
             turn.append(call)

@@ -16,7 +16,13 @@ from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.threads import in_thread
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
-from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
+from statehouse._transport.channel import (
+    LARGE_REPLIES_MAX,
+    ChannelPool,
+    NodeChannel,
+    open_channel,
+    remaining_s,
+)
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.fast_path.aio import AsyncDialer
 from statehouse.config import Credentials
@@ -41,6 +47,7 @@ class AsyncNodeChannel(NodeChannel):
         self.fast_path = AsyncDialer(address)
         self._transport = transport
         self._exchange: AsyncExchange | None = None
+        self._large_replies = asyncio.Semaphore(LARGE_REPLIES_MAX)
         self.check: asyncio.Future[FailedAttempt | None] | None = None
         """Completes when the connection check in progress ends, with its failure if it has one."""
         self.is_checked = False
@@ -52,7 +59,7 @@ class AsyncNodeChannel(NodeChannel):
         exchange: AsyncExchange | None = self.preferred_exchange()
         if exchange is None or exchange.ended:
             exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
-        return exchange.call(field, request, timeout_s, limit_s)
+        return exchange.call(field, request, timeout_s, limit_s, allows_large_reply=self.is_fast)
 
     async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         try:
@@ -60,6 +67,17 @@ class AsyncNodeChannel(NodeChannel):
             return await start(request, timeout=timeout_s, metadata=self.metadata)
         except asyncio.CancelledError:
             raise self._transport.cancelled() from None
+
+    async def call_for_large_reply(self, method: Method, request: Any, deadline_s: float) -> Any:
+        try:
+            async with asyncio.timeout(remaining_s(deadline_s)):
+                await self._large_replies.acquire()
+        except TimeoutError:
+            raise status_codes.timed_out(self.address) from None
+        try:
+            return await self.call_unary(method, request, remaining_s(deadline_s))
+        finally:
+            self._large_replies.release()
 
     async def close(self) -> None:
         """Close the channel. Calls in flight fail."""

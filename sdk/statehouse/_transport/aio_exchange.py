@@ -56,7 +56,13 @@ class AsyncExchange:
         return channel.stream_stream(framing.METHOD.path)(metadata=metadata)
 
     def call(
-        self, field: str, request: Any, timeout_s: float, limit_s: float = 0.0
+        self,
+        field: str,
+        request: Any,
+        timeout_s: float,
+        limit_s: float = 0.0,
+        *,
+        allows_large_reply: bool = True,
     ) -> asyncio.Future[state.Reply]:
         """Queue a call and return a future for its reply. `field` is one of FIELDS.
 
@@ -70,7 +76,7 @@ class AsyncExchange:
         if self.ended:
             raise framing.ExchangeClosed
         call_id = next(self._ids)
-        encoded = framing.encode(call_id, field, request)
+        encoded = framing.encode(call_id, field, request, allows_large_reply)
         if len(encoded) > framing.CALL_BYTES_MAX:
             raise framing.TooLargeForExchange
         loop = self._loop

@@ -9,11 +9,17 @@ from typing import Any, Final
 import grpc
 from statehouse_proto.services import Method
 
-from statehouse._transport import forked_process, framing, signal_safety
+from statehouse._transport import forked_process, framing, signal_safety, status_codes
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.blocking_stream import Stream
 from statehouse._transport.blocking_timers import Timers
-from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
+from statehouse._transport.channel import (
+    LARGE_REPLIES_MAX,
+    ChannelPool,
+    NodeChannel,
+    open_channel,
+    remaining_s,
+)
 from statehouse._transport.fast_path.blocking import BlockingDialer
 from statehouse._transport.idle_timeouts import Timer
 from statehouse.config import Credentials
@@ -32,6 +38,7 @@ class _NodeChannel(NodeChannel):
         self.fast_path = BlockingDialer(address)
         self._lock = threading.Lock()
         self._exchange: Exchange | None = None
+        self._large_replies = threading.Semaphore(LARGE_REPLIES_MAX)
 
     def exchange(self) -> Exchange:
         """Return the open `Exchange` stream, creating one if necessary."""
@@ -47,10 +54,10 @@ class _NodeChannel(NodeChannel):
         # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
         exchange = self.preferred_exchange()
         if exchange is not None and not exchange.ended:
-            return exchange.call(field, request, timeout_s)
+            return exchange.call(field, request, timeout_s, allows_large_reply=self.is_fast)
         exchange = signal_safety.call(self.exchange)
         try:
-            return exchange.call(field, request, timeout_s)
+            return exchange.call(field, request, timeout_s, allows_large_reply=self.is_fast)
         except framing.ExchangeClosed:
             if exchange.error is None:
                 raise
@@ -61,6 +68,19 @@ class _NodeChannel(NodeChannel):
     async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         rpc = self.callable_of(method)
         return signal_safety.call(partial(rpc, request, timeout=timeout_s, metadata=self.metadata))
+
+    async def call_for_large_reply(self, method: Method, request: Any, deadline_s: float) -> Any:
+        rpc = self.callable_of(method)
+
+        def call_in_turn() -> Any:
+            if not self._large_replies.acquire(timeout=remaining_s(deadline_s)):
+                raise status_codes.timed_out(self.address)
+            try:
+                return rpc(request, timeout=remaining_s(deadline_s), metadata=self.metadata)
+            finally:
+                self._large_replies.release()
+
+        return signal_safety.call(call_in_turn)
 
     def call_streaming(self, method: Method, request: Any, timeout_s: float | None) -> Stream:
         return Stream(partial(super().call_streaming, method, request, timeout_s))

@@ -50,14 +50,16 @@ class Exchange:
         start = channel.stream_stream(framing.METHOD.path, None, self._receive)
         return start(self._messages(), metadata=metadata)
 
-    def call(self, field: str, request: Any, timeout_s: float) -> state.Reply:
+    def call(
+        self, field: str, request: Any, timeout_s: float, *, allows_large_reply: bool = True
+    ) -> state.Reply:
         """Make a call and return its reply. `field` is one of FIELDS.
 
         Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that arrives
         after a timeout is dropped.
         """
         call_id = next(self._ids)
-        encoded = framing.encode(call_id, field, request)
+        encoded = framing.encode(call_id, field, request, allows_large_reply)
         if len(encoded) > framing.CALL_BYTES_MAX:
             raise framing.TooLargeForExchange
         pending = _PendingCall()

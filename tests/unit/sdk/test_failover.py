@@ -301,8 +301,8 @@ class TestExactlyOnce:
         tx.write("a", "k", 2)
         original = Exchange.call
 
-        def interrupted(*arguments):
-            original(*arguments)
+        def interrupted(*arguments, **options):
+            original(*arguments, **options)
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patched:

@@ -204,6 +204,16 @@ class TestFollow:
         put(ten_commits, "late")
         assert watcher.wait_for(11) == list(range(1, 12))
 
+    def test_leaves_each_silent_node_early(self, ten_commits, fake, monkeypatch):
+        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
+        # The second attempt waits longer. It gets its messages, and is reopened when it is idle.
+        fake.nodes[0].script("Replay", Stall(), None, Stall())
+        watcher = Watcher(ten_commits)
+        eventually(lambda: watcher.error or len(watcher.seen) == 10)
+        eventually(lambda: watcher.error or fake.nodes[0].streams.count("Replay") >= 8)
+        put(ten_commits, "late")
+        assert watcher.wait_for(11) == list(range(1, 12))
+
     def test_gives_up_when_no_node_responds_within_the_timeout(self, ten_commits, fake):
         ten_commits._session.timeout_s = 0.5
         watcher = Watcher(ten_commits)

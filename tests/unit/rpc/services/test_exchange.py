@@ -190,6 +190,25 @@ def test_early_read_without_permission_is_denied_once(tmp_path, monkeypatch, was
     run(scenario)
 
 
+@over_both_transports
+def test_a_reply_above_the_limit_of_its_call_needs_its_own_rpc(tmp_path):
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            await stream.round_trip(commit(1, "1" * 2000), commit(2, key="small"))
+            get_many = {"namespace": "ns", "agent_id": "a", "keys": ["small", "k"]}
+            limit = {"reply_bytes_max": 1000}
+            replies = await stream.round_trip(
+                get(3) | limit,
+                {"id": 4, "get_many": get_many} | limit,
+                get(5, key="small") | limit,
+                get(6),  # As a client of 0.13.0 sends it.
+            )
+            kinds = [replies[call_id].WhichOneof("reply") for call_id in (3, 4, 5, 6)]
+            assert kinds == ["needs_stream", "needs_stream", "get", "get"]
+
+    run(scenario)
+
+
 def range_calls(**fields):
     agent = {"namespace": "ns", "agent_id": "a"}
     return [
