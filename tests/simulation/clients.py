@@ -32,7 +32,10 @@ from tests.checkers.history import FAILED, OK, Commit, Get, Scan, Write
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE, row_of, rows_of
 from tests.simulation.node import SimulatedNode
+from tests.simulation.options import LARGE_VALUE_BYTES
 from tests.simulation.world import World
+
+_LARGE_FRACTION = 0.02
 
 
 @dataclass(eq=False)
@@ -79,18 +82,20 @@ class Clients:
         for _ in range(random.randint(1, options.burst)):
             if random.random() < options.read_fraction:
                 self.read(self._pick_reader(node))
+            elif options.has("bandwidth") and random.random() < _LARGE_FRACTION:
+                self.write(node, LARGE_VALUE_BYTES)
             else:
                 self.write(node)
 
-    def write(self, node: SimulatedNode) -> Request:
-        """Write one key, or occasionally delete it."""
+    def write(self, node: SimulatedNode, size_bytes: int = 0) -> Request:
+        """Write a value of this size. Without one, write a small value or occasionally delete."""
         random = self._world.random
         client = self._next_client("w")
         key = random.choice(KEYS)
         value: str | None = None
-        if random.random() < 0.9:
-            value = f'"{client}'.ljust(random.randint(8, self._world.options.payload_bytes), ".")
-            value += '"'
+        if size_bytes or random.random() < 0.9:
+            size_bytes = size_bytes or random.randint(8, self._world.options.payload_bytes)
+            value = f'"{client}'.ljust(size_bytes, ".") + '"'
         operation = Commit(
             client=client,
             called_at_ns=self._world.now_ns,

@@ -22,6 +22,7 @@ from tests.simulation.erasers import Erasers
 from tests.simulation.history_rows import commits_of_others, events_of
 from tests.simulation.holders import LeaseChecker
 from tests.simulation.node import LATEST_LEVEL, SimulatedNode
+from tests.simulation.slow_links import SlowLinkChecks
 from tests.simulation.stores import MemoryStore
 from tests.simulation.taggers import check_searches
 from tests.simulation.users import User, Users
@@ -79,8 +80,7 @@ class Convergence:
             raise Violation(f"no leader after {timeout_s} s: {self._describe_nodes()}")
         self._remove_lost_members()
         self._check_catch_up_during_writes()
-        if not world.run_until(world.now + _SETTLE_S, self._has_converged):
-            raise Violation(f"the healed cluster did not converge: {self._describe_nodes()}")
+        self._converge()
         self._check_serving()
         world.run_until(world.now + _USER_TIMEOUT_S, lambda: not self._users.busy)
         self._check_users_succeed()
@@ -89,8 +89,24 @@ class Convergence:
             raise Violation(
                 f"requests got no response: {dict(remaining)}; {self._describe_nodes()}"
             )
+        if world.options.has("bandwidth"):
+            self._check_slow_links()
         self._check_final_state()
         self._check_cleanup()
+
+    def _converge(self) -> SimulatedNode:
+        """Wait until all members have applied the whole log, and return the leader."""
+        if not self._world.run_until(self._world.now + _SETTLE_S, self._has_converged):
+            raise Violation(f"the healed cluster did not converge: {self._describe_nodes()}")
+        return self._ready_leader()
+
+    def _check_slow_links(self) -> None:
+        world, checks = self._world, SlowLinkChecks(self._world, self._clients)
+        # Let the last pauses end, and the last delayed messages arrive.
+        world.run_until(world.now + max(world.options.fault_s, world.options.late_s))
+        checks.check_large_writes(self._converge())
+        checks.check_deaf_leader(self._converge(), has_backlog=world.random.random() < 0.5)
+        self._converge()
 
     def _check_catch_up_during_writes(self) -> None:
         """Check that every follower catches up while writes continue."""

@@ -13,6 +13,7 @@ from statehouse_cluster.network import handshake
 from statehouse_cluster.network.handshake import Hello, HelloReply
 from statehouse_cluster.network.wire import WireError, decode, encode
 
+from tests.simulation.checker import Violation
 from tests.simulation.interfaces import Node
 from tests.simulation.network import Connection, Link, Network
 
@@ -60,13 +61,23 @@ class SimulatedLinks:
             self._close(link)
         self.disconnect(name)
 
+    def reset(self, name: str, reason: str) -> None:
+        link = self._outgoing.get(name)
+        if link is not None and link.connection is not None and link.connection.is_accepted:
+            self.node.cover("link reset by a former leader")
+            self._network.close(link.connection, notify_sender=True, notify_receiver=True)
+
     def send(self, name: str, message: Mapping[str, object]) -> bool:
         payload = encode(message)
         link = self._outgoing.get(name)
         if link is None or link.route is None:
             return False
         self.node.monitor.sending(link, message)
-        return self._network.send(link, payload)
+        is_accepted = self._network.send(link, payload)
+        has_real_queue = link.connection is not None and link.connection.pipe is not None
+        if has_real_queue and message.get("entries") and not is_accepted:
+            raise Violation(f"{self.node.label} read entries that its queue to {name} cannot take")
+        return is_accepted
 
     def send_on_read_link(self, name: str, message: Mapping[str, object]) -> bool:
         """A read link is open whenever its Raft link is, if both releases have them."""
@@ -132,6 +143,11 @@ class SimulatedLinks:
         if self.incoming.get(name) is connection:
             del self.incoming[name]
             self._admission.on_peer_closed(name)
+
+    def on_prefix(self, connection: Connection, prefix: bytes) -> None:
+        if self._accepts(connection):
+            self.node.cover("part of a message received")
+            self._admission.on_partial_message(connection.hello.name, prefix)
 
     def on_payload(self, connection: Connection, payload: bytes) -> None:
         """Deliver a message. A late one is dropped unless its sender is still connected."""

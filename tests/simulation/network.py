@@ -9,18 +9,24 @@ after those on its successor.
 reordered or delayed for many seconds, even across restarts of either end. Real networks behave like
 the first mode, but Raft must be safe in both.
 
+In both modes, a receiver may see the first bytes of a message before the rest. In TCP mode, a link
+may also have limited bandwidth. Its messages then wait in the production send queue (pipe.py).
+
 Every message is encoded with wire.py. All randomness comes from one generator.
 """
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from statehouse_cluster.network.handshake import Hello, HelloReply
+from statehouse_cluster.network.wire import FrameReader, frame
 
 from tests.simulation.interfaces import Environment, Node
 from tests.simulation.options import Options
+from tests.simulation.pipe import Pipe
 
 Pair = tuple[str, str]
 """The hosts of sender and receiver."""
@@ -33,6 +39,9 @@ _DEAD_PEER_TIMEOUT_S = 3.5
 
 _HELLO_TIMEOUT_S = 2.0
 """How long a dialer waits for the reply to its hello."""
+
+_PIECE_S = 0.02
+"""A link with limited bandwidth delivers what it has carried at least this often."""
 
 
 class Link:
@@ -77,6 +86,8 @@ class Connection:
     arrives_at: float = 0.0
     in_flight: int = 0
     waiting: list[bytes] = field(default_factory=list)
+    pipe: Pipe | None = None
+    """The send queue, while the bandwidth is limited."""
 
     @property
     def pair(self) -> Pair:
@@ -98,6 +109,8 @@ class Network:
         """Pairs whose messages are held back, but not lost."""
         self.slow_s: dict[Pair, float] = {}
         """The maximum extra delay for each pair."""
+        self.bytes_per_s: dict[Pair, float] = {}
+        """The bandwidth of each pair that has a limit."""
         self.hidden: set[str] = set()
         """Hosts that users cannot reach."""
         self._connections: dict[Connection, None] = {}
@@ -160,7 +173,7 @@ class Network:
         """Close a connection. A sender that is notified redials."""
         if not connection.is_open:
             return
-        connection.is_open = False
+        connection.is_open, connection.pipe = False, None
         self._connections.pop(connection, None)
         link, receiver = connection.link, connection.receiver
         if link.connection is connection:
@@ -179,6 +192,8 @@ class Network:
         connection = link.connection
         if connection is None or not connection.is_accepted:
             return False
+        if connection.pipe is not None or connection.pair in self.bytes_per_s:
+            return self._send_through_pipe(connection, payload, after_s)
         if self.is_full(link):
             self._world.cover("send window full")
             return False
@@ -214,7 +229,12 @@ class Network:
         if self.adversarial:
             return self._random.random() < 0.02
         connection = link.connection
-        return connection is not None and connection.in_flight >= self._options.window
+        if connection is None:
+            return False
+        if connection.pipe is not None:
+            return connection.pipe.queue.is_full
+        has_window = connection.pair not in self.bytes_per_s
+        return has_window and connection.in_flight >= self._options.window
 
     # -- Faults
 
@@ -289,6 +309,7 @@ class Network:
         self.adversarial = False
         self.delay_s = (0.0005, 0.005)
         self.slow_s.clear()
+        self.bytes_per_s.clear()
         self.hidden.clear()
         self.unblock(set(self.blocked))
         self.unclog(set(self.clogged))
@@ -328,13 +349,80 @@ class Network:
         if not connection.is_accepted:
             self.close(connection, notify_sender=True, notify_receiver=True)
 
+    def _send_through_pipe(self, connection: Connection, payload: bytes, after_s: float) -> bool:
+        pipe = connection.pipe = connection.pipe or Pipe()
+        if not pipe.queue.send(payload):
+            return False
+        if pipe.queue.is_full:
+            self._world.cover("send queue full")
+        if not pipe.is_draining:
+            pipe.is_draining = True
+            self._carry_later(connection, pipe, after_s)
+        return True
+
+    def _carry_later(self, connection: Connection, pipe: Pipe, after_s: float = 0.0) -> None:
+        """Schedule the next piece, for when the link has had the time to carry it."""
+        bytes_per_s = self.bytes_per_s.get(connection.pair, math.inf)
+        size_bytes = math.ceil(min(pipe.queue.queued_bytes, bytes_per_s * _PIECE_S))
+        due_at = self._world.now + after_s + size_bytes / bytes_per_s
+        self._world.at(due_at, lambda: self._carry(connection, pipe, size_bytes))
+
+    def _carry(self, connection: Connection, pipe: Pipe, size_bytes: int) -> None:
+        if not connection.is_open or connection.link.is_closed:
+            return
+        if self._is_stalled(connection.pair) or connection.link.node.paused:
+            self._carry_later(connection, pipe, _PIECE_S)
+            return
+        payloads, prefix = pipe.carry(size_bytes)
+        for payload in payloads:
+            connection.in_flight += 1
+            self._transmit(connection, payload)
+        if prefix:
+            self._world.cover("message delayed by low bandwidth")
+            self._transmit_prefix(connection, prefix)
+        if pipe.queue.queued_bytes:
+            self._carry_later(connection, pipe)
+        elif connection.pair in self.bytes_per_s:
+            pipe.is_draining = False
+        else:
+            connection.pipe = None
+
+    def _is_stalled(self, pair: Pair) -> bool:
+        return pair in self.blocked or pair in self.clogged
+
+    def _draw_prefix(self, payload: bytes) -> bytes:
+        """Return what a receiver sees of the payload if it arrives in pieces, or else nothing."""
+        if not self._options.split or self._random.random() >= self._options.split:
+            return b""
+        reader, data = FrameReader(), frame(payload)
+        reader.feed(data[: self._random.randrange(len(data))])
+        return reader.prefix
+
+    def _transmit_prefix(self, connection: Connection, prefix: bytes, after_s: float = 0.0) -> None:
+        arrives_at = self._next_arrival(connection, after_s)
+        self._world.at(arrives_at, lambda: self._arrive_prefix(connection, prefix))
+
+    def _arrive_prefix(self, connection: Connection, prefix: bytes) -> None:
+        receiver = connection.receiver
+        is_delivered = connection.is_open or connection.may_be_late
+        is_held_back = self._is_stalled(connection.pair) or connection.waiting
+        is_same_process = receiver.is_up and receiver.incarnation == connection.incarnation
+        if is_delivered and is_same_process and not is_held_back:
+            receiver.enqueue(partial(receiver.links.on_prefix, connection, prefix))
+
     def _transmit(self, connection: Connection, payload: bytes, after_s: float = 0.0) -> None:
+        if prefix := self._draw_prefix(payload):
+            self._transmit_prefix(connection, prefix, after_s)
+        arrives_at = self._next_arrival(connection, after_s)
+        self._world.at(arrives_at, lambda: self._arrive(connection, payload))
+
+    def _next_arrival(self, connection: Connection, after_s: float) -> float:
+        """Return when something that is sent now arrives, behind all that was sent before."""
         delay_s = after_s + self.draw_delay_s()
         if connection.pair in self.slow_s:
             delay_s += self._random.uniform(0.0, self.slow_s[connection.pair])
-        arrives_at = max(connection.arrives_at, self._world.now + delay_s)
-        connection.arrives_at = arrives_at
-        self._world.at(arrives_at, lambda: self._arrive(connection, payload))
+        connection.arrives_at = max(connection.arrives_at, self._world.now + delay_s)
+        return connection.arrives_at
 
     def _arrive(self, connection: Connection, payload: bytes) -> None:
         pair, receiver = connection.pair, connection.receiver
@@ -361,6 +449,9 @@ class Network:
 
     def _send_adversarial(self, route: Connection, payload: bytes, after_s: float) -> bool:
         chance = self._random.random
+        if prefix := self._draw_prefix(payload):
+            arrives_at = self._world.now + after_s + self._adversarial_delay_s()
+            self._world.at(arrives_at, lambda: self._arrive_prefix(route, prefix))
         if self._in_flight >= _IN_FLIGHT_MAX or chance() < self._options.lost:
             return chance() < 0.9
         copies = 2 if chance() < self._options.duplicated else 1

@@ -22,6 +22,7 @@ class NetworkFaults:
             "leader cut off with a follower": self._cut_off_leader,
             "clog": self._clog,
             "slow links": self._slow_links,
+            "low bandwidth": self._low_bandwidth,
             "flapping": self._flapping,
             "broken connections": self._broken_connections,
             "overtaking connections": self._overtaking_connections,
@@ -101,6 +102,17 @@ class NetworkFaults:
         def recover() -> None:
             for pair in pairs:
                 self._network.slow_s.pop(pair, None)
+
+        self._world.at(self._random_end_time(), recover)
+
+    def _low_bandwidth(self) -> None:
+        pairs = self._random_pairs(self._random.choice((0.3, 1.0)))
+        bytes_per_s = self._world.options.slow_bytes_per_s * self._random.choice((0.5, 2.0, 10.0))
+        self._network.bytes_per_s.update(dict.fromkeys(pairs, bytes_per_s))
+
+        def recover() -> None:
+            for pair in pairs:
+                self._network.bytes_per_s.pop(pair, None)
 
         self._world.at(self._random_end_time(), recover)
 

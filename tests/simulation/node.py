@@ -239,6 +239,9 @@ class SimulatedNode:
         )
         if not world.options.has("follower-reads"):
             raft._read_index_source = lambda: None
+        if not world.options.manages_queues:
+            raft._discard_unsent_appends = lambda: None
+            raft._transport._on_append_sent = lambda node: None
         raft.reads.deliver, raft.reads.wake = self._deliver_reads, lambda: self.wake(world.now)
         admission.raft, admission.snapshots = raft, self.snapshots
         self.components = startup.Components(

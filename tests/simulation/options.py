@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
+from statehouse_cluster.network.connection import SEND_QUEUE_BYTES_MAX
 from statehouse_cluster.settings import Bounds, Timing
 
 PRODUCTION = Timing()
@@ -63,11 +64,13 @@ _COMMON_FAULTS = (
 )
 """The faults that occur with any workloads."""
 
-FAULTS = (*_COMMON_FAULTS, "reattach a removed disk", "move a member")
+FAULTS = (*_COMMON_FAULTS, "reattach a removed disk", "move a member", "low bandwidth")
 
 WORKLOADS = {
     # Users also append, increment and create.
     "atomic-operations": 0.5,
+    # Links lose most of their bandwidth, and clients write some large values.
+    "bandwidth": 0.35,
     # Followers work in batches, as in production. Otherwise every batch is full at once.
     "batching": 0.85,
     # Clients update attributes, and fork, remove and erase the agents that have them.
@@ -86,6 +89,8 @@ WORKLOADS = {
     "idempotency-keys": 0.25,
     # Members move to other addresses, and slow leaders step down.
     "maintenance": 0.2,
+    # Messages arrive in pieces.
+    "pieces": 0.85,
     # Most processes confirm reads on read links. Otherwise all use appends, like release 0.7.0.
     "read-links": 0.85,
     # The disks of removed members come back.
@@ -103,6 +108,9 @@ WORKLOADS = {
 
 OPERATION_BYTES = 180
 """The maximum log overhead of one operation, in addition to its value."""
+
+LARGE_VALUE_BYTES = 30_000
+"""The size of a large value. Bandwidths and send queues are scaled down to match."""
 
 HELD_LOG_FACTOR = 12
 """The log may grow by this factor while a follower needs it."""
@@ -160,6 +168,10 @@ class Options:
     transaction_operations_max: int
     workloads: frozenset[str] = frozenset()
     """Keys of WORKLOADS."""
+    split: float = 0.0
+    """The probability that a message arrives in two pieces, on a link of any bandwidth."""
+    send_queue_bytes: int = SEND_QUEUE_BYTES_MAX
+    """The size at which the send queue of a link with limited bandwidth is full."""
 
     def has(self, *workloads: str) -> bool:
         """Whether the run has any of these workloads."""
@@ -169,6 +181,19 @@ class Options:
     def offloads_writes(self) -> bool:
         """Whether long disk writes are offloaded, so that nodes serve reads meanwhile."""
         return self.seed % 2 == 1 or self.has("maintenance")
+
+    @property
+    def manages_queues(self) -> bool:
+        """Whether leaders stop at a full send queue, and reset their links when they step down.
+
+        Otherwise they act like release 0.13.0, with which most runs in seeds.toml were found.
+        """
+        return self.has("bandwidth", "pieces")
+
+    @property
+    def slow_bytes_per_s(self) -> float:
+        """A bandwidth at which one large value outlasts the timeouts of leader and followers."""
+        return LARGE_VALUE_BYTES / (1.25 * self.timing.leader_fallback_s)
 
     @property
     def long_bytes(self) -> int:
@@ -196,6 +221,10 @@ def draw(seed: int, workloads: Iterable[str] | None = None) -> Options:
             if Random(f"{name} {seed}").random() < probability
         )
     options = replace(_draw(Random(f"options {seed}"), seed), workloads=_validated(workloads))
+    if options.has("pieces"):
+        options = replace(options, split=Random(f"split {seed}").choice((0.02, 0.2, 1.0)))
+    if options.has("bandwidth"):
+        options = _with_low_bandwidth(options)
     held_bytes = HELD_LOG_FACTOR * options.bounds.journal_bytes_retained_max
     batch_bytes = Random(f"batch {seed}").choice(_BATCH_BYTES) if options.has("batching") else 0
     bounds = replace(options.bounds, journal_bytes_held_max=held_bytes, batch_bytes_max=batch_bytes)
@@ -381,6 +410,17 @@ def _with_batch_timing(options: Options, random: Random) -> Options:
         follower_read_s=random.choice((0.0, 0.05, PRODUCTION.follower_read_s)),
     )
     return replace(options, timing=timing)
+
+
+def _with_low_bandwidth(options: Options) -> Options:
+    """Make room for large values in entries, and let two of them fill a send queue."""
+    entry_bytes_max = max(options.bounds.entry_bytes_max, LARGE_VALUE_BYTES + OPERATION_BYTES)
+    return replace(
+        options,
+        bounds=replace(options.bounds, entry_bytes_max=entry_bytes_max),
+        send_queue_bytes=2 * LARGE_VALUE_BYTES,
+        rates={**options.rates, "low bandwidth": 0.5},
+    )
 
 
 def _with_reattached_disks(options: Options) -> Options:

@@ -183,6 +183,9 @@ class _ScriptedLinks:
 
     def drop(self, name: str) -> None: ...
 
+    def reset(self, name: str, reason: str) -> None:
+        """Lose nothing: the messages may have left already, and the script decides their fate."""
+
     def hold(self, peek: Any) -> None: ...
 
     def release(self) -> None: ...

@@ -20,6 +20,7 @@ from uuid import UUID
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk import identity, segment
 from statehouse_cluster.interfaces import Member
+from statehouse_cluster.network import connection
 from statehouse_cluster.snapshots import transfer
 from statehouse_cluster.snapshots import transfer as checkpoint
 from statehouse_server.core.errors import Reason
@@ -139,6 +140,7 @@ class World:
             mock.patch.object(transfer, "IDLE_S", 6.0),
             mock.patch.object(transfer, "FAILURE_BACKOFF_S", 3.0),
             mock.patch.object(segment, "LONG_BYTES", self.options.long_bytes),
+            mock.patch.object(connection, "SEND_QUEUE_BYTES_MAX", self.options.send_queue_bytes),
         ):
             yield
 

@@ -113,6 +113,12 @@ class PeerLinks:
         self._read_links.drop(name)
         self._incoming.drop(name)
 
+    def reset(self, name: str, reason: str) -> None:
+        """Discard everything not yet sent to a peer, and redial it. Calls `on_disconnected`."""
+        link = self._outgoing.get(name)
+        if link is not None:
+            link.reset(reason)
+
     def disconnect(self, name: str) -> None:
         """Close a peer's incoming connection, so that it redials. Invokes no callback."""
         self._incoming.drop(name)

@@ -56,7 +56,7 @@ _TRANSIENT_ATTEMPTS: Final = 8
 
 
 class OutgoingCallbacks(Protocol):
-    """Callbacks of outgoing links, invoked from a poll or tick but never from a send."""
+    """Callbacks of outgoing links, invoked from a poll, tick or reset but never from a send."""
 
     def on_connected(self, name: str) -> None:
         """The peer accepted the hello, so messages can be sent."""
@@ -171,6 +171,12 @@ class OutgoingLink:
         self._failures = 0
         if self._phase is _Phase.WAITING:
             self._deadline = self._context.clock()
+
+    def reset(self, reason: str) -> None:
+        """Discard everything unsent by resetting the connection, if there is one, and redial."""
+        if self._connection is not None and self.is_connected:
+            self._connection.abort()
+            self._retry(reason)
 
     def close(self) -> None:
         """Close the link without invoking callbacks."""

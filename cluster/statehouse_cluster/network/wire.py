@@ -20,6 +20,8 @@ SNAPSHOT_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}", re.ASCII
 """Index, term and a random suffix. Strictly validated, because it becomes a directory name."""
 
 _FRAME_HEADER: Final = struct.Struct("!II")
+_MESSAGE_PREFIX: Final = struct.Struct("!BQ")
+"""The kind and the sender's term, with which every message begins."""
 _APPEND_HEADER: Final = struct.Struct("!BQQQQBQQI")
 _ENTRY_HEADER: Final = struct.Struct("!IQQ")
 _APPEND_NUMBER: Final = 1
@@ -112,6 +114,14 @@ def decode(payload: bytes) -> dict[str, object]:
         raise WireError(f"a message of kind {payload[0]} is malformed: {error}") from error
 
 
+def term_of_append(prefix: bytes) -> int | None:
+    """Return the sender's term if these are the first bytes of an append, and otherwise None."""
+    if len(prefix) < _MESSAGE_PREFIX.size:
+        return None
+    kind, term = _MESSAGE_PREFIX.unpack_from(prefix)
+    return term if kind == _APPEND_NUMBER else None
+
+
 def frame(payload: bytes) -> bytes:
     """Wrap a payload in a frame. Raises WireError if it exceeds FRAME_BYTES_MAX."""
     if len(payload) > FRAME_BYTES_MAX:
@@ -134,6 +144,12 @@ class FrameReader:
     def buffered_bytes(self) -> int:
         """The size of the incomplete frame; 0 between frames."""
         return len(self._buffer)
+
+    @property
+    def prefix(self) -> bytes:
+        """The first few bytes of the incomplete payload. No checksum has verified them yet."""
+        start = _FRAME_HEADER.size
+        return bytes(self._buffer[start : start + _MESSAGE_PREFIX.size])
 
     def feed(self, data: bytes | memoryview) -> list[bytes]:
         """Return the payloads that `data` completes. Raises WireError for an invalid frame."""

@@ -40,6 +40,10 @@ class Links(Protocol):
 
     def drop(self, name: str) -> None: ...
 
+    def reset(self, name: str, reason: str) -> None:
+        """Discard everything not yet sent to a peer, and redial it."""
+        ...
+
     def hold(self, peek: Callable[[str, Mapping[str, object]], None]) -> None:
         """Buffer incoming messages until `release`, passing each to `peek` as it arrives."""
         ...
@@ -56,6 +60,7 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     Args:
         links: The connections.
         stamp: Returns a copy of an outgoing message with our extra fields added.
+        on_append_sent: Called from `send` with the receiver of each append that `links` accepted.
         on_send_failed: Called from `send` with each message that `links` did not accept.
     """
 
@@ -63,11 +68,13 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         self,
         links: Links,
         stamp: Callable[[Message], Message],
+        on_append_sent: Callable[[NamedNode], None],
         on_send_failed: Callable[[NamedNode, Message], None],
     ) -> None:
         super().__init__(None, None, None)
         self._links = links
         self._stamp = stamp
+        self._on_append_sent = on_append_sent
         self._on_send_failed = on_send_failed
         self._held: list[tuple[str, Message]] = []
 
@@ -76,10 +83,12 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         if message["type"] in _HELD_UNTIL_SYNC:
             self._held.append((node.id, stamped))
             return True
-        if self._links.send(node.id, stamped):
-            return True
-        self._on_send_failed(node, message)
-        return False
+        if not self._links.send(node.id, stamped):
+            self._on_send_failed(node, message)
+            return False
+        if message["type"] == "append_entries":
+            self._on_append_sent(node)
+        return True
 
     def held_rounds(self, current_term: int) -> dict[str, int]:
         """Return, by leader, the last ReadIndex round that a held response of this term echoes."""

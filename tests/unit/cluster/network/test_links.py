@@ -15,7 +15,13 @@ from statehouse_cluster.network.connection import SEND_QUEUE_BYTES_MAX, is_conne
 from statehouse_cluster.network.handshake import encode_hello
 from statehouse_cluster.network.incoming import PENDING_MAX
 from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, RateLimitedReport
-from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, encode, frame
+from statehouse_cluster.network.wire import (
+    FRAME_BYTES_MAX,
+    WireError,
+    encode,
+    frame,
+    term_of_append,
+)
 
 from tests.helpers.peers import Peer, is_closed, linked, raw_link, until
 
@@ -155,14 +161,9 @@ def test_full_send_queue_rejects_messages_and_loses_none(pair):
         first.turn(0)
         assert accepted < 200, "the send queue is unbounded"
     link = first.links._outgoing["b"]
-    assert (
-        SEND_QUEUE_BYTES_MAX - 1024 * 1024 - 1024
-        < link._connection.queued_bytes
-        <= SEND_QUEUE_BYTES_MAX
-    )
-    while first.links.send("b", append(100)):
-        accepted += 1
-    assert not first.links.send("b", append(FRAME_BYTES_MAX - 100))
+    assert first.links.is_full("b")
+    assert link._connection.queued_bytes < SEND_QUEUE_BYTES_MAX + 1024 * 1024 + 1024
+    assert not first.links.send("b", append(100))
     until(lambda: len(second.messages) == accepted, *pair)
     assert link._connection.queued_bytes == 0
     assert first.links.send("b", vote(1))
@@ -175,6 +176,55 @@ def test_is_full_reports_full_send_queue(pair):
     assert first.links.is_full("b")
     assert not first.links.send("b", vote(1))
     link._connection.queued_bytes = 0
+
+
+def test_queue_that_is_not_full_takes_the_largest_frame(pair):
+    first, _ = pair
+    connection = first.links._outgoing["b"]._connection
+    connection.queued_bytes = SEND_QUEUE_BYTES_MAX - 1
+    assert not first.links.is_full("b")
+    assert first.links.send("b", append(FRAME_BYTES_MAX - 100))
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_each_part_of_a_message_is_reported(peers, sockets, is_held):
+    peer = peers("b")
+    connection, _ = raw_link(peer, peers("a").hello())
+    sockets.append(connection)
+    if is_held:
+        peer.links.hold(lambda name, message: None)
+    message = append(1000)
+    data = frame(encode(message))
+    for count, piece in enumerate((data[:100], data[100:200]), 1):
+        connection.sendall(piece)
+        until(lambda count=count: len(peer.prefixes) == count, peer)
+    connection.sendall(data[200:])
+    peer.links.release()
+    until(lambda: peer.messages, peer)
+    terms = [(name, term_of_append(prefix)) for name, prefix in peer.prefixes]
+    assert terms == [("a", message["x_term"])] * 2
+
+
+def test_only_the_prefix_of_an_append_has_a_term():
+    assert term_of_append(encode(vote(1))) is None
+    assert term_of_append(encode(append(10))[:8]) is None
+
+
+def test_reset_discards_what_the_kernel_has_not_sent_and_redials(pair):
+    first, second = pair
+    connection = first.links._outgoing["b"]._connection
+    # The receiver is not reading, so this fills its buffer and then that of the sender's kernel.
+    accepted = 0
+    while not connection.queued_bytes:
+        assert first.links.send("b", append(10_000))
+        accepted += 1
+    first.links.reset("b", "a reason")
+    assert first.disconnected == ["b"]
+    until(lambda: second.closed_by == ["a"], second)
+    # After an ordinary close, all but the last would arrive.
+    assert len(second.messages) < accepted - 1
+    until(lambda: first.links.send("b", vote(7)), *pair)
+    until(lambda: ("a", vote(7)) in second.messages, *pair)
 
 
 def test_late_frames_of_a_replaced_connection_are_dropped(peers, sockets):

@@ -1,0 +1,131 @@
+"""Slow links with the production timeouts, limits and sizes. Seeds check the same, scaled down."""
+
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+from statehouse_cluster.network.connection import SEND_QUEUE_BYTES_MAX
+from statehouse_cluster.settings import Bounds
+
+from tests.checkers.history import OK
+from tests.simulation.options import PRODUCTION, draw
+from tests.simulation.simulation import Simulation
+
+MB = 1_000_000
+
+
+class Script:
+    """Three nodes that are 80 ms apart."""
+
+    def __init__(self, simulation):
+        self.world, self.clients = simulation.world, simulation._clients
+        self.network = self.world.network
+        self.idle(5.0)
+        nodes = sorted(self.world.nodes.values(), key=lambda node: not node.raft.is_leader())
+        self.leader, *self.followers = nodes
+        self.term = self.leader.raft.term()
+
+    def idle(self, seconds):
+        self.world.run_until(self.world.now + seconds)
+
+    def seconds_until(self, condition):
+        started_at = self.world.now
+        assert self.world.run_until(started_at + 60.0, condition)
+        return self.world.now - started_at
+
+    def limit_all_links(self, bytes_per_s):
+        self.network.bytes_per_s = dict.fromkeys(permutations(self.world.nodes, 2), bytes_per_s)
+
+    def commit(self, size_bytes):
+        """Commit a value on the first leader, and return how long that took."""
+        request = self.clients.write(self.leader, size_bytes)
+        elapsed_s = self.seconds_until(lambda: request not in self.clients.open)
+        assert request.operation.outcome == OK
+        return elapsed_s
+
+    def has_kept_leader(self):
+        return self.leader.raft.is_leader() and self.leader.raft.term() == self.term
+
+    def has_new_leader(self):
+        return any(node.raft.is_ready() for node in self.followers)
+
+
+@contextmanager
+def scripted(**changes):
+    options = replace(
+        draw(0, ["bandwidth", "batching", "read-links"]),
+        nodes=3,
+        adversarial=False,
+        rocksdb=False,
+        timing=PRODUCTION,
+        bounds=Bounds(),
+        segment_bytes=8 * MB,
+        send_queue_bytes=SEND_QUEUE_BYTES_MAX,
+        delay_s=(0.038, 0.042),
+        window=300,
+        **changes,
+    )
+    simulation = Simulation(options)
+    with simulation.environment():
+        simulation.world.bootstrap()
+        yield Script(simulation)
+
+
+def test_large_write_takes_the_time_that_the_wire_needs():
+    with scripted() as script:
+        script.limit_all_links(MB / 4)
+        assert 4.0 < script.commit(MB) < 4.5
+        assert script.has_kept_leader()
+
+
+def test_leader_stays_if_a_large_append_is_the_first_message_to_its_only_follower():
+    with scripted() as script:
+        script.limit_all_links(MB / 4)
+        returning, other = script.followers
+        returning.kill()
+        script.commit(MB)
+        returning.start()
+        other.kill()
+        script.commit(10)
+        assert script.has_kept_leader()
+
+
+def test_part_of_an_append_confirms_no_read():
+    with scripted() as script:
+        script.limit_all_links(MB / 4)
+        # Without read links, a read's round travels behind the large append.
+        script.leader.has_read_links = False
+        script.clients.write(script.leader, MB)
+        script.idle(0.5)
+        read = script.clients.read(script.leader)
+        assert script.seconds_until(lambda: read not in script.clients.open) > 3.0
+        assert read.operation.outcome == OK
+
+
+@pytest.mark.slow
+def test_leader_reads_no_entries_for_a_full_queue():
+    """The simulated links raise a violation for each such append."""
+    with scripted() as script:
+        script.network.bytes_per_s[script.leader.host, script.followers[0].host] = MB / 2
+        for _ in range(20):
+            script.commit(3 * MB)
+        assert script.leader.links.is_full(script.followers[0].name)
+        assert max(script.commit(10) for _ in range(100)) < 0.2
+        assert script.has_kept_leader()
+
+
+def test_leader_that_loses_its_quorum_drops_its_queues():
+    with scripted() as script:
+        script.limit_all_links(MB / 2)
+        for _ in range(8):
+            script.clients.write(script.leader, MB)
+        script.idle(0.8)
+        script.network.clog({(node.host, script.leader.host) for node in script.followers})
+        assert script.seconds_until(script.has_new_leader) < 5.0
+
+
+def test_prevotes_of_a_former_leader_are_no_heartbeats_even_in_pieces():
+    with scripted(split=1.0) as script:
+        script.network.clog({(node.host, script.leader.host) for node in script.followers})
+        assert script.seconds_until(script.has_new_leader) < 5.0
