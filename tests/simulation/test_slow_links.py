@@ -40,9 +40,10 @@ class Script:
     def commit(self, size_bytes):
         """Commit a value on the first leader, and return how long that took."""
         request = self.clients.write(self.leader, size_bytes)
-        elapsed_s = self.seconds_until(lambda: request not in self.clients.open)
-        assert request.operation.outcome == OK
-        return elapsed_s
+        self.seconds_until(lambda: request not in self.clients.open)
+        operation = request.operation
+        assert operation.outcome == OK
+        return (operation.returned_at_ns - operation.called_at_ns) / 1e9
 
     def has_kept_leader(self):
         return self.leader.raft.is_leader() and self.leader.raft.term() == self.term
