@@ -427,7 +427,7 @@ def _is_activity(commit: ReplayEvent) -> bool:
     # Forgetting one customer must not postpone the expiry of the threads that read their memories.
     if any(erases_only_requests(operation.system_change) for operation in commit.operations):
         return False
-    # Nor must erasing a thread postpone that of its copies, which it writes again.
+    # Nor must erasing a thread postpone that of its copies, which 0.13.0 wrote again.
     return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON, AFTER_REWRITE)
 
 

@@ -6,7 +6,7 @@ comes first.
 
 A descendant that finds those chunks replaced stores them again, and says so in `RESTORED_SEEDS`.
 Such a copy is only the fallback for chunks that retention has trimmed, because it may not fit. An
-erasing `prune` rewrites the record, and cuts the value in other places:
+erasing `prune` up to 0.13.0 rewrites the record, and cuts the value in other places:
 
     commit 5    the seed, in the chunks A, B and C
     commit 8    a turn stores A, B and C again

@@ -38,8 +38,8 @@ async def read_reusable(
     newest, *results = await client.read(Get(graph.thread, graph.newest), *scans)
     total_bytes = sum(len(value.data) for value in values.values())
     if not newest.exists and total_bytes < UPLOAD_BYTES_MAX // 2:
-        # An erasing `prune` deletes that key first, and the chunks next. So values that easily fit
-        # in one transaction are stored again.
+        # An erasing `prune` up to 0.13.0 deletes that key first, and the chunks next. So values
+        # that easily fit in one transaction are stored again.
         return {}, []
     layouts, all_rows = {}, list[Any]()
     for name, found in zip(names, results, strict=True):

@@ -16,11 +16,17 @@ from statehouse.integrations.langgraph._format.chunks import (
     layout_of_chunks,
     leading_rows,
 )
-from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized, delta_channels
+from statehouse.integrations.langgraph._format.layout import (
+    NEWEST,
+    GraphKeys,
+    Serialized,
+    delta_channels,
+)
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
+    check_not_unfinished_copy,
     check_well_formed,
     checkpoint_of,
     join_channels,
@@ -123,7 +129,8 @@ async def read_latest(
     client: AsyncStatehouse, graph: GraphKeys, cached: GraphState | None
 ) -> Latest:
     """Read a graph's latest checkpoint. The result does not depend on `cached`."""
-    records, channels, newest, writes = await cached_rows.read(
+    outer_query = [(Get(graph.thread, NEWEST), ALL_VALUES)] if graph.ns else []
+    records, channels, newest, writes, *outer = await cached_rows.read(
         client,
         NO_ROWS if cached is None else cached.rows,
         [
@@ -133,8 +140,10 @@ async def read_latest(
         others=[
             (Get(graph.thread, graph.newest), ALL_VALUES),
             (Scan(graph.thread, graph.all_writes, limit=1, reverse=True), NO_VALUES),
+            *outer_query,
         ],
     )
+    check_not_unfinished_copy(graph.thread, outer[0] if outer else newest)
     last_write_key = writes[0].key if writes else ""
     return Latest(records, newest, channels, last_write_key, location_of(client).cluster_id)
 

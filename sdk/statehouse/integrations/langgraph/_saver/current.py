@@ -78,7 +78,7 @@ async def seeds_of(
                 rows = list(seed.chunks.values())
             ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
         except LostValueError:
-            # If an erasing prune has rewritten the record meanwhile, it has stored the seed again.
+            # If a prune of 0.13.0 has rewritten the record meanwhile, it has stored the seed again.
             now = await client.get_state(graph.thread, record.key, preview_bytes=0)
             if now.commit_ts == record.commit_ts:
                 seeds.lost.add(name)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from langgraph.checkpoint.base import get_checkpoint_id
 
-from statehouse import AsyncStatehouse, Scan
+from statehouse import AsyncStatehouse, Get, Scan
 from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,
     FRAMEWORK,
@@ -23,12 +23,18 @@ from statehouse.integrations.langgraph._format.labels import SUBAGENT_METADATA
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LARGE_METADATA,
+    NEWEST,
+    UNFINISHED_COPY,
     GraphKeys,
     id_after,
     quoted,
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
-from statehouse.integrations.langgraph._saver.reader import Match, load_channel
+from statehouse.integrations.langgraph._saver.reader import (
+    Match,
+    check_not_unfinished_copy,
+    load_channel,
+)
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.tagging import NAME, SORT_KEY_LAG_US_MAX
 from statehouse.integrations.langgraph._store.filters import contains, field_at
@@ -53,6 +59,7 @@ class _Listing:
         limit: int | None,
     ) -> None:
         self._codec = codec
+        self._is_of_one_thread = configurable.get("thread_id") is not None
         self._ns = configurable.get("checkpoint_ns")
         self._requested_id = configurable.get("checkpoint_id")
         self._filter = filter or {}
@@ -111,8 +118,8 @@ class _Listing:
         scans = [scan for thread in threads for scan in self._scans(thread)]
         while scans:
             unfinished: list[tuple[Scan, int, str]] = []
-            for batch in batches(scans, query_bytes):
-                for scan, records in zip(batch, await client.read(*batch), strict=True):
+            for batch in batches(scans, lambda scan: 2 * query_bytes(scan), operations=2):
+                for scan, records in await self._read(client, batch):
                     for record in records:
                         await self._add(client, scan.agent_id, record)
                     if records and len(records) == scan.limit:
@@ -124,6 +131,19 @@ class _Listing:
                 for scan, count, key in unfinished
                 if self._fits_in_page((GraphKeys.of_checkpoint("", key)[1], scan.agent_id))
             ]
+
+    async def _read(self, client: AsyncStatehouse, scans: list[Scan]) -> list[tuple[Scan, Any]]:
+        """Return each scan with its records. A listing of all threads skips unfinished copies."""
+        threads = sorted({scan.agent_id for scan in scans})
+        results = await client.read(*scans, *(Get(thread, NEWEST) for thread in threads))
+        newest = dict(zip(threads, results[len(scans) :], strict=True))
+        found = []
+        for scan, records in zip(scans, results, strict=False):
+            if self._is_of_one_thread:
+                check_not_unfinished_copy(scan.agent_id, newest[scan.agent_id])
+            if newest[scan.agent_id].value != UNFINISHED_COPY:
+                found.append((scan, records))
+        return found
 
     def _fits_in_page(self, position: Position) -> bool:
         """Return whether a checkpoint at this position would be among the first `limit`."""

@@ -32,6 +32,7 @@ from statehouse.integrations.langgraph._format.layout import (
     LARGE_METADATA,
     RESTORED_SEEDS,
     RUN_TAGS,
+    UNFINISHED_COPY,
     UUID_USERS,
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -161,12 +162,22 @@ def check_not_deleted(graph: GraphKeys, record: Any) -> None:
         )
 
 
+def check_not_unfinished_copy(thread: str, newest: Any) -> None:
+    """Raise LostValueError if the row of a thread's `NEWEST` key says that a copy is unfinished."""
+    if newest.value == UNFINISHED_COPY:
+        raise LostValueError(
+            f"thread {thread!r} is an unfinished copy, or a fork of one. Nothing was written."
+            " Unless its copy_thread is still running, delete it, and copy the original again"
+        )
+
+
 async def following_rewrites(
     client: AsyncStatehouse, graph: GraphKeys, record: Any, read: Callable[[Any], Awaitable[Result]]
 ) -> Result:
     """Return `read(record)`, with the record's new version if its values have moved there.
 
-    Between the reads of a record and of its chunks, a `prune` may rewrite both and erase the old.
+    Between the reads of a record and of its chunks, an erasing `prune` of 0.13.0 or earlier may
+    rewrite both and erase the old.
     """
     while True:
         try:

@@ -22,6 +22,7 @@ from statehouse.integrations.langgraph._format.layout import (
     RESTORED_SEEDS,
     RUN_METADATA,
     TRANSCRIPTS,
+    UNFINISHED_COPY,
     WHOLE_CHECKPOINT,
     WRITES,
     GraphKeys,
@@ -121,6 +122,8 @@ class SourceThread:
         thread = cls(client, agent_id, rows, write_rows, cipher)
         thread.last_commit = commit
         latest = {GraphKeys(agent_id, ns).newest: last for ns, last in thread.latest.items()}
+        if any(row.value == UNFINISHED_COPY for row in pointers):
+            raise LostValueError("it is an unfinished copy")
         if any(row.value > latest.get(row.key, "") for row in pointers):
             raise LostValueError("its latest checkpoint was erased or trimmed")
         transcripts = await client.list_keys(agent_id, prefix=TRANSCRIPTS, limit=1, at=at)
