@@ -33,6 +33,7 @@ from statehouse.integrations.langgraph._format.layout import (
     START,
     TYPESCRIPT,
     UNDONE_FROM,
+    UNFINISHED_COPY,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -234,6 +235,13 @@ class GraphReader:
         )
         self._cache_checkpoints(rows)
         latest = (await self.checkpoints([(self._id_of(rows[0].key), 0)]))[0] if rows else None
+        if newest.value == UNFINISHED_COPY:
+            # Once the copy is finished, its earlier points are ordinary steps.
+            now = await self.source.client.get_state(self.source.agent_id, self.keys.newest)
+            if now.value != UNFINISHED_COPY:
+                return latest
+            loss = Placeholder.of("unsupported", "unfinished copy")
+            return Checkpoint("", newest.commit_ts, loss=loss)
         if isinstance(newest.value, str) and (latest is None or newest.value > latest.id):
             (erased,) = await self.checkpoints([(newest.value, self.source.commit_ts)])
             return replace(

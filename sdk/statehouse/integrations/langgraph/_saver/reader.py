@@ -166,8 +166,9 @@ def check_not_unfinished_copy(thread: str, newest: Any) -> None:
     """Raise LostValueError if the row of a thread's `NEWEST` key says that a copy is unfinished."""
     if newest.value == UNFINISHED_COPY:
         raise LostValueError(
-            f"thread {thread!r} is an unfinished copy, or a fork of one. Nothing was written."
-            " Unless its copy_thread is still running, delete it, and copy the original again"
+            f"thread {thread!r} is an unfinished copy, or a fork from a point at which a copy was"
+            " unfinished. Nothing was written. Unless its copy_thread is still running, delete it"
+            " with delete_thread, and copy the original again"
         )
 
 
