@@ -103,7 +103,8 @@ def write_langgraph(client):
     data.nested(saver, "nested")
     data.chat(saver, "erased-original", 2, "delta")
     erasing = StatehouseSaver(client, erase_on_delete=True)
-    erasing.copy_thread("erased-original", "independent-copy")
+    # The name is from 0.13.0, which made a fork, and detached it in order to erase the original.
+    erasing.copy_thread("erased-original", "detached")
     erasing.delete_thread("erased-original")
     store = StatehouseStore(client, index=INDEX)
     store.put(MEMORIES, "pet", {"text": "walks her dog"}, ttl=60 * 24 * 365)

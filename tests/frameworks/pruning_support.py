@@ -1,9 +1,15 @@
-"""Interleaves an erasing `prune` with other calls, one transaction at a time."""
+"""Interleaves a `prune` with other calls, and imitates the erasing `prune` of earlier releases."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
+from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._format import layout
+from statehouse.integrations.langgraph._format.chunks import split
+from statehouse.integrations.langgraph._saver.reader import read_channels
+from statehouse.integrations.langgraph._saver.records import RawCodec
 
 
 class HookedSaver(StatehouseSaver):
@@ -20,7 +26,7 @@ class HookedSaver(StatehouseSaver):
 
 
 class SteppedPrune:
-    """An erasing `prune` that waits before each transaction. It ends with its `with` block."""
+    """A `prune` that waits before each transaction. It ends with its `with` block."""
 
     def __init__(self, client, thread):
         self.is_done = False
@@ -43,7 +49,7 @@ class SteppedPrune:
 
     def _run(self, client, thread):
         try:
-            with HookedSaver(client, erase_on_delete=True) as saver:
+            with HookedSaver(client) as saver:
                 saver.hooks.append(self._wait)
                 saver.prune([thread])
         finally:
@@ -61,3 +67,35 @@ class SteppedPrune:
         self.finish()
         self._executor.shutdown()
         self._result.result()
+
+
+def old_erasing_prune(client, thread, *, around_deletion=nullcontext):
+    """Prune as 0.13.0 did with `erase_on_delete`: write the rest again, and erase all that is older.
+
+    Its data remains, and it may still run beside a newer client. `around_deletion` is entered
+    after it has deleted the `NEWEST` keys, for the commit that deletes the chunks.
+    """
+    StatehouseSaver(client).prune([thread])
+    start = client.head().commit_ts + 1
+    for key in client.list_keys(thread, prefix=layout.NEWEST):
+        client.delete(thread, key)
+    with around_deletion(), client.begin_transaction(reason=AFTER_REWRITE) as tx:
+        for row in client.scan_prefix(thread, layout.THREAD_KEYS):
+            if row.key.startswith(layout.CHANNELS) and row.commit_ts < start:
+                tx.delete(thread, row.key)
+            elif row.key.startswith((layout.TRANSCRIPTS, layout.WRITES)):
+                tx.write(thread, row.key, row.value)
+    for record in client.scan_prefix(thread, layout.CHECKPOINTS):
+        graph, checkpoint_id = layout.GraphKeys.of_checkpoint(thread, record.key)
+        rows = client.scan_prefix(thread, graph.channels, at=record.commit_ts)
+        content = record.value | {"values": {}}
+        content.pop(layout.RESTORED_SEEDS, None)
+        with client.begin_transaction(reason=AFTER_REWRITE) as tx:
+            for name, value in read_channels(RawCodec(), graph, record, rows).items():
+                cut, parts = split(*value, None)
+                content["values"][name] = cut.descriptor().to_json()
+                for key, part in zip(cut.keys(graph.channel(name)), parts.values(), strict=True):
+                    tx.write(thread, key, part)
+            tx.write(thread, graph.newest, checkpoint_id)
+            tx.write(thread, record.key, content)
+    client.erase(thread, prefix=layout.THREAD_KEYS, before=start, reason=AFTER_REWRITE, timeout=0)

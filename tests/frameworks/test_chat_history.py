@@ -33,6 +33,7 @@ from statehouse import AsyncStatehouse, Statehouse, conversations
 from tests.frameworks.branching_support import ask, before_last_answer, numbering_bot
 from tests.frameworks.conversation_data import CHANNELS, ReversingCipher, config, state_of
 from tests.frameworks.importing_support import run as import_database
+from tests.frameworks.pruning_support import old_erasing_prune
 from tests.helpers.chat_history import all_pages, history_of, shown
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shifted_node import ShiftedNode
@@ -340,10 +341,13 @@ def test_a_caller_who_may_not_read_the_answer_tools_gets_a_gap(tmp_path):
 
 @pytest.mark.parametrize(("channel", "erases"), [("list", False), ("list", True), ("delta", False)])
 def test_a_pruned_thread_says_where_it_was_cut(statehouse, channel, erases):
-    saver = StatehouseSaver(statehouse, erase_on_delete=erases)
+    saver = StatehouseSaver(statehouse)
     graph = summarizing_bot(saver, channel)
     texts = talk(graph, 8)
-    saver.prune(["t"], strategy="keep_latest")
+    if erases:
+        old_erasing_prune(statehouse, "t")
+    else:
+        saver.prune(["t"], strategy="keep_latest")
     texts += talk(graph, 2, first=8)
     gap, *kept = history_of(statehouse, "t", include=["trimmed"]).split()
     assert gap == ("<erased>" if erases else "<trimmed>")

@@ -137,7 +137,7 @@ def test_retention_keeps_the_latest_state_and_its_messages(
     async def scenario(client, trim):
         expected = {}
         for build, kind, change in CASES:
-            saver = StatehouseSaver(client, erase_on_delete=change is edit_and_prune)
+            saver = StatehouseSaver(client, erase_on_delete=change is copy_an_edit)
             app, thread = build(kind, saver), f"{build.__name__} {kind.__name__} {change.__name__}"
             for turn in range(7):
                 await ask(app, config_of(thread, run_id=f"{thread} {turn}"), f"question {turn}")

@@ -50,6 +50,7 @@ from statehouse import (
 )
 from statehouse import _memories as memories
 from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
+from tests.frameworks.pruning_support import old_erasing_prune
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.markers import contains_marker, random_letters
 from tests.helpers.secure_cluster import SecureCluster
@@ -428,13 +429,13 @@ def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
     assert not client.tooling.attribute_history({"langfuse_user_id": attribute_value(user)})
     Chat("c", client).delete()
     StatehouseSaver(client).delete_thread("deleted")
-    StatehouseSaver(client, erase_on_delete=True).prune(["pruned"])
+    old_erasing_prune(client, "pruned")
     assert names(plan_of(client, f"user_id={user}"), "selected") == ["chat/c", "deleted", "pruned"]
 
 
 @pytest.mark.parametrize("name", ["user_id", "customer"])
-def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch, name):
-    """The process that prunes does not know that `customer` names a user."""
+def test_an_independent_copy_has_every_past_user(client, monkeypatch, name):
+    """The process that copies does not know that `customer` names a user."""
     monkeypatch.setattr(retagging, "_COPIES_PER_COMMIT", 2)
     users = [f"u{number}" for number in range(80)]
     with monkeypatch.context() as writer:
@@ -444,8 +445,8 @@ def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch, name):
             for user in users:
                 tx.update_attributes("t", add={name: user})
         talk(client, "t", {})
-    StatehouseSaver(client, erase_on_delete=True).prune(["t"])
-    (thread,) = client.tooling.attribute_history(agent_id="t", names=[name])
+    StatehouseSaver(client, erase_on_delete=True).copy_thread("t", "copy")
+    (thread,) = client.tooling.attribute_history(agent_id="copy", names=[name])
     assert sorted(thread.values[name]) == sorted(users)
 
 

@@ -25,6 +25,7 @@ from statehouse_server.node import clock_jumps, retention
 
 from statehouse import Statehouse, ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
+from tests.frameworks.pruning_support import old_erasing_prune
 from tests.helpers import markdown
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.selection import extended
@@ -157,7 +158,7 @@ def test_a_new_conversation_does_not_let_the_old_run_back_in(client, durability,
 
 
 @pytest.mark.parametrize("durability", SAMPLED_DURABILITIES)
-@pytest.mark.parametrize("action", ["prune", "erasing prune", "copy", "other thread"])
+@pytest.mark.parametrize("action", ["prune", "old erasing prune", "copy", "other thread"])
 def test_other_operations_do_not_stop_a_run(client, durability, action):
     bot = Bot(client)
     bot.say("Hello")
@@ -165,7 +166,7 @@ def test_other_operations_do_not_stop_a_run(client, durability, action):
         bot.saver.copy_thread("t", "other")
     bot.meanwhile = {
         "prune": lambda: StatehouseSaver(client).prune(["t"]),
-        "erasing prune": lambda: StatehouseSaver(client, erase_on_delete=True).prune(["t"]),
+        "old erasing prune": lambda: old_erasing_prune(client, "t"),
         "copy": lambda: bot.saver.copy_thread("t", "other"),
         "other thread": lambda: REMOVALS["forget"](client, "other"),
     }[action]
@@ -330,7 +331,10 @@ def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, d
 
     def overtake_and_prune():
         Context().run(bot.say, "Second")
-        StatehouseSaver(client, erase_on_delete=erases).prune(["t"])
+        if erases:
+            old_erasing_prune(client, "t")
+        else:
+            StatehouseSaver(client).prune(["t"])
 
     bot.meanwhile = overtake_and_prune
     bot.say("First", durability, "one step")

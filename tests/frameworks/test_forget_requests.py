@@ -539,11 +539,12 @@ def test_whatever_prunes_or_deletes_a_thread_takes_its_requests(client, call, er
     arguments = {"prune": ["bob"], "delete_for_runs": ["second"], "delete_thread": "bob"}
     getattr(bot.saver, call)(arguments[call])
     assert not has_requests(client, "bob")
-    assert holders(client, "zebra") == (set() if erases else {"bob"})
+    holders_left = set() if erases and call == "delete_thread" else {"bob"}
+    assert holders(client, "zebra") == holders_left
     bot.retrieved = ""
     bot.say("bob")
     assert has_requests(client, "bob")
-    assert holders(client, "zebra") == (set() if erases else {"bob"})
+    assert holders(client, "zebra") == holders_left
 
 
 # -- An erasure of requests is not one of the thread
@@ -663,12 +664,11 @@ def test_requests_are_not_in_what_customers_and_searches_see(client, bot, ctl):
 
 
 @pytest.mark.extended
-def test_a_detached_copy_of_a_reader_loses_its_requests(client, bot):
-    bot.saver.copy_thread("bob", "copy")
-    bot.retrieved, bot.reads_cases = f"Also write to {EMAIL}", False
+def test_an_independent_copy_of_a_reader_has_none_of_its_requests(client, bot):
+    StatehouseSaver(client, erase_on_delete=True).copy_thread("bob", "copy")
+    bot.reads_cases = False
     bot.say("bob", thread="copy")
-    StatehouseSaver(client, erase_on_delete=True).delete_thread("bob")
-    assert holders(client) == {"ada", "copy", "store/cases"}
+    assert holders(client) == {"ada", "bob", "store/cases"}
     forgetting.forget(client, **ADA, erase=[CASE])
     assert not holders(client)
     assert bot.texts("copy") == ["Hello", "Noted."] * 2

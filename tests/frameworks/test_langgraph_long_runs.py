@@ -16,12 +16,13 @@ from statehouse._wire import decode
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format import chunks
 from statehouse.integrations.langgraph._format.layout import CHANNELS
-from statehouse.integrations.langgraph._saver import branching, erasure
+from statehouse.integrations.langgraph._saver import branching
 
-from statehouse import AsyncStatehouse, TooLargeError
+from statehouse import TooLargeError
 from tests.frameworks.expiry_support import config_of, retention_runner
 from tests.frameworks.langgraph_support import THREAD
 from tests.frameworks.official_databases import Target
+from tests.frameworks.pruning_support import old_erasing_prune
 
 MIB = 1 << 20
 PAGE_BYTES = 40_000
@@ -207,34 +208,26 @@ def test_checkpoints_are_read_without_the_snapshot_of_an_ancestor(
 
 
 @both_kinds
-@pytest.mark.parametrize("pruner", ["current", "0.8.0"])
-async def test_a_run_does_not_reuse_chunks_that_pruning_erases(
-    statehouse, monkeypatch, kind, pruner
-):
-    rewrite_rows = erasure._rewrite_rows
-    if pruner == "0.8.0":  # It deleted the chunks without the key that names the newest checkpoint.
-        monkeypatch.setattr(erasure, "_newest_of", lambda _: "unrelated")
+def test_a_run_does_not_reuse_chunks_that_a_prune_of_0_8_0_erases(statehouse, monkeypatch, kind):
     # As if the list were too large to be stored again.
     monkeypatch.setattr(branching, "UPLOAD_BYTES_MAX", 0)
 
-    async def during_a_run(*arguments):
-        run = graph.astream({"log": pages([2])}, THREAD, stream_mode="updates", durability="sync")
-        await anext(run)
-        await rewrite_rows(*arguments)
-        async for _ in run:
-            pass
+    @contextmanager
+    def during_a_run():
+        run = graph.stream({"log": pages([2])}, THREAD, stream_mode="updates", durability="sync")
+        next(run)
+        yield
+        list(run)
 
     def write(state):
         return {"log": pages([len(state["log"])])}
 
     builder = StateGraph(kind).add_sequence([("wait", lambda _: None), write])
-    async with AsyncStatehouse() as client:
-        graph = builder.add_edge(START, "wait").compile(checkpointer=StatehouseSaver(client))
-        await graph.ainvoke({"log": pages([0])}, THREAD)
-        await graph_of(kind, graph.checkpointer).ainvoke({}, THREAD)
-        monkeypatch.setattr(erasure, "_rewrite_rows", during_a_run)
-        await StatehouseSaver(client, erase_on_delete=True).aprune(["t"])
-        assert (await graph.aget_state(THREAD)).values["log"] == pages(range(4))
+    graph = builder.add_edge(START, "wait").compile(checkpointer=StatehouseSaver(statehouse))
+    graph.invoke({"log": pages([0])}, THREAD)
+    graph_of(kind, graph.checkpointer).invoke({}, THREAD)
+    old_erasing_prune(statehouse, "t", around_deletion=during_a_run)
+    assert graph.get_state(THREAD).values["log"] == pages(range(4))
 
 
 @both_kinds
@@ -263,18 +256,19 @@ def test_retention_keeps_the_chunks_that_are_reused(tmp_path, monkeypatch, kind)
         for copy in ("fork", "pruned fork"):
             await saver.acopy_thread("original", copy)
         await graph.ainvoke({"log": Overwrite(pages([20]))}, config_of("original"))
-        await StatehouseSaver(client, erase_on_delete=True).aprune(["pruned fork"])
+        await saver.aprune(["pruned fork"])
+        await StatehouseSaver(client, erase_on_delete=True).acopy_thread("branch", "copy")
 
         await trim()
         assert await log_of("original") == pages([20])
-        for thread in ("branch", "rollback", "fork", "pruned fork"):
+        for thread in ("branch", "rollback", "fork", "pruned fork", "copy"):
             await turns([5, 6], config_of(thread))
             assert await log_of(thread) == pages(range(7)), thread
 
     retention_runner(tmp_path, monkeypatch)(scenario)
 
 
-def test_erasure_removes_the_part_of_a_snapshot_that_only_an_abandoned_branch_has(statehouse):
+def test_a_copy_lacks_the_part_of_a_snapshot_that_only_a_pruned_branch_has(statehouse):
     def is_stored(page):
         values = [item.value for event in statehouse.replay() for item in event.operations]
         return any(isinstance(value, bytes) and page[:32] in value for value in values)
@@ -287,10 +281,10 @@ def test_erasure_removes_the_part_of_a_snapshot_that_only_an_abandoned_branch_ha
         add(graph, pages([4]), earlier)
         assert all(map(is_stored, pages([14, 15])))
         saver.prune(["t"])
-        assert not any(map(is_stored, pages([14, 15])))
-        assert stored_log(Deltas) == pages(range(5))
+        saver.copy_thread("t", "copy")
         saver.delete_thread("t")
-        assert not any(map(is_stored, pages(range(5))))
+        assert not any(map(is_stored, pages([14, 15])))
+        assert stored_log(Deltas, config_of("copy")) == pages(range(5))
 
 
 @pytest.mark.parametrize("size_bytes", [PAGE_BYTES, pytest.param(12 * MIB, marks=pytest.mark.slow)])
@@ -323,7 +317,7 @@ def test_a_thread_of_100_mebibytes_goes_to_postgresql_and_back(
 
 @pytest.mark.slow
 @both_kinds
-def test_a_thread_above_the_limit_continues_after_a_rollback_and_after_pruning(saver, kind):
+def test_a_thread_above_the_limit_continues_after_a_rollback_a_prune_and_a_copy(saver, kind):
     graph, log = graph_of(kind, saver), pages(range(4), 18 * MIB)
     add(graph, log)
     add(graph, [b"rolled", b"back"], THREAD | {"metadata": {"run_id": "unwanted"}})
@@ -331,6 +325,9 @@ def test_a_thread_above_the_limit_continues_after_a_rollback_and_after_pruning(s
     add(graph, [b"a", b"b"])
     with StatehouseSaver(erase_on_delete=True) as erasing:
         erasing.prune(["t"])
+        for source, target in ("t", "copy"), ("copy", "t"):
+            erasing.copy_thread(source, target)
+            erasing.delete_thread(source)
     add(graph, [b"c", b"d"])
     assert stored_log(kind) == [*log, b"a", b"b", b"c", b"d"]
 

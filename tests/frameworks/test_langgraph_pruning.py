@@ -1,10 +1,7 @@
-"""An erasing `prune` keeps a thread usable, and erasures of long threads report what happened."""
+"""What earlier releases pruned stays usable, and erasures of long threads report what happened."""
 
-import asyncio
-import os
 from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import count
 from typing import Annotated, TypedDict
 from unittest.mock import patch
 
@@ -22,11 +19,11 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import current, reader
 from statehouse_server.core.limits import ERASURE_ROWS_MAX
 
-from statehouse import AsyncStatehouse, Statehouse, conversations
+from statehouse import AsyncStatehouse, conversations
 from tests.frameworks.expiry_support import config_of, expire, retention_runner
 from tests.frameworks.langgraph_support import Chat
 from tests.frameworks.official_databases import Target
-from tests.frameworks.pruning_support import HookedSaver, SteppedPrune
+from tests.frameworks.pruning_support import HookedSaver, old_erasing_prune
 
 CHUNKS = "langgraph/channel//messages/"
 
@@ -69,82 +66,33 @@ def eraser(statehouse):
     return StatehouseSaver(statehouse, erase_on_delete=True)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [Deltas, MessagesState, Chat])
-def test_a_turn_may_run_before_any_commit_of_a_prune(statehouse, kind):
-    for position in count():
-        thread = Thread(statehouse, str(position), kind=kind)
-        with SteppedPrune(statehouse, thread.name) as prune:
-            prune.advance(position)
-            if prune.is_done:
-                break
-            thread.turn()
-            prune.advance(2)
-            assert thread.loaded() == thread.texts
-            thread.turn()
-        assert thread.loaded() == thread.shown() == thread.texts
-    assert position > 4
-
-
-def copy_after_turns_beside_a_prune(client):
-    """Return threads that went on after they were copied, each with the texts of its copy."""
-    copied = []
-    for position in count():
-        thread = Thread(client, str(position), kind=MessagesState, turns=2)
-        with SteppedPrune(client, thread.name) as prune:
-            prune.advance(position)
-            if prune.is_done:
-                return copied
-            thread.turn()
-        thread.saver.copy_thread(thread.name, f"copy of {thread.name}")
-        copied.append((thread, list(thread.texts)))
-        thread.turn()
-
-
-def test_retention_keeps_a_copy_of_a_turn_that_ran_beside_a_prune(tmp_path, monkeypatch):
-    """The prune rewrites older checkpoints after that turn, and so replaces the turn's chunks."""
-
-    async def scenario(_, trim):
-        with Statehouse(os.environ["STATEHOUSE_URL"]) as client:
-            copied = await asyncio.to_thread(copy_after_turns_beside_a_prune, client)
-            assert len(copied) > 4
-            await trim()
-            for thread, texts in copied:
-                loaded = await asyncio.to_thread(thread.loaded, name=f"copy of {thread.name}")
-                assert loaded == texts
-
-    retention_runner(tmp_path, monkeypatch)(scenario)
-
-
 @pytest.mark.parametrize(
     ("kind", "read"),
     [(Deltas, "_read_channel"), (Chat, "channel_rows"), (MessagesState, "read_chunks")],
 )
-def test_a_prune_may_end_between_the_reads_of_a_record_and_its_chunks(statehouse, kind, read):
+def test_a_prune_may_end_between_the_reads_of_a_record_and_its_chunks(
+    statehouse, monkeypatch, kind, read
+):
     thread, original = Thread(statehouse, kind=kind, turns=3), getattr(reader, read)
 
     async def after_the_prune(*arguments):
-        patcher.stop()
-        prune.finish()
+        monkeypatch.setattr(reader, read, original)
+        old_erasing_prune(statehouse, "t")
         return await original(*arguments)
 
-    with SteppedPrune(statehouse, "t") as prune:
-        while thread.chunks():
-            prune.advance()
-        patcher = patch.object(reader, read, after_the_prune)
-        patcher.start()
-        try:
-            thread.turn()
-        finally:
-            patcher.stop()
-        assert prune.is_done
+    # As that prune does first. A load then reads the record and its chunks in separate calls.
+    statehouse.delete("t", "langgraph/newest/")
+    statehouse.delete("t", f"{CHUNKS}000000")
+    monkeypatch.setattr(reader, read, after_the_prune)
+    thread.turn()
+    assert getattr(reader, read) is original
     assert thread.loaded() == thread.texts
 
 
-def store_a_copy_that_does_not_fit(thread, eraser):
+def store_a_copy_that_does_not_fit(thread):
     """Run a turn that stores the seed as it was cut before a prune, as 0.9.0 could."""
     old_chunks, seeds_of = thread.chunks(), current.seeds_of
-    eraser.prune([thread.name])
+    old_erasing_prune(thread.client, thread.name)
     assert len(thread.chunks()) < len(old_chunks)
 
     async def with_old_chunks(*arguments):
@@ -155,9 +103,9 @@ def store_a_copy_that_does_not_fit(thread, eraser):
     thread.saver = StatehouseSaver(thread.client)
 
 
-def test_a_thread_with_a_copy_of_its_seed_that_does_not_fit_loads(statehouse, eraser, tmp_path):
+def test_a_thread_with_a_copy_of_its_seed_that_does_not_fit_loads(statehouse, tmp_path):
     thread, target = Thread(statehouse), Target(tmp_path / "copy.db", is_sqlite=True)
-    store_a_copy_that_does_not_fit(thread, eraser)
+    store_a_copy_that_does_not_fit(thread)
     assert thread.loaded() == thread.shown() == thread.texts
     assert target.export()[0] == 0
     with target.saver() as official:
@@ -166,9 +114,9 @@ def test_a_thread_with_a_copy_of_its_seed_that_does_not_fit_loads(statehouse, er
         thread.turn()
 
 
-def test_a_seed_that_does_not_decode_is_reported_and_not_stored_again(statehouse, eraser):
+def test_a_seed_that_does_not_decode_is_reported(statehouse):
     thread = Thread(statehouse)
-    store_a_copy_that_does_not_fit(thread, eraser)
+    store_a_copy_that_does_not_fit(thread)
     copied_at = min(
         row.commit_ts
         for row in statehouse.scan_prefix("t", "langgraph/checkpoint/")
@@ -177,8 +125,6 @@ def test_a_seed_that_does_not_decode_is_reported_and_not_stored_again(statehouse
     statehouse.erase("t", prefix=CHUNKS, before=copied_at, timeout=0)
     with pytest.raises(LostValueError, match=r"thread t: channel messages .* does not decode"):
         thread.loaded()
-    eraser.prune(["t"])
-    assert not thread.chunks()
 
 
 @pytest.mark.parametrize("kind", [Deltas, MessagesState])
@@ -197,9 +143,9 @@ def test_chunks_that_do_not_decode_give_a_typed_error(statehouse, kind):
 
 
 @pytest.mark.parametrize("kind", [Deltas, MessagesState])
-def test_a_fork_from_a_step_of_a_pruned_thread_is_listed_and_found(statehouse, eraser, kind):
+def test_a_fork_from_a_step_of_a_pruned_thread_is_listed_and_found(statehouse, kind):
     thread = Thread(statehouse, kind=kind, turns=4)
-    eraser.prune(["t"])
+    old_erasing_prune(statehouse, "t")
     statehouse.fork("t", "fork", at=conversations.read(statehouse, "t").steps[-1].commit_ts)
     assert thread.loaded(name="fork") == thread.texts
     assert statehouse.get_attributes("fork")["user_id"] == ["ada"]
@@ -256,8 +202,8 @@ def has_text(client):
 
 @pytest.mark.usefixtures("long_copy")
 def test_a_thread_with_a_long_copy_is_deleted(statehouse, eraser):
-    eraser.delete_thread("t")
     eraser.delete_thread("copy")
+    eraser.delete_thread("t")
     assert not has_text(statehouse)
     assert statehouse.list_agents() == []
 

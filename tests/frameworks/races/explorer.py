@@ -171,9 +171,7 @@ class Explorer:
         call, meets = self.procedure.call, self.procedure.meets
         traces = {}
         for each in (call, *meets):
-            is_later = each.__name__ in self.procedure.scene.later_calls
-            undisturbed = Schedule((call, each) if is_later else (each,))
-            traces[each] = (await self.execute(undisturbed)).trace
+            traces[each] = (await self.execute(Schedule((each,)))).trace
         commits = sum(request.endswith(":Commit") for request in traces[call])
         for _ in range(count):
             calls = (call, *self._choose_others(rng))

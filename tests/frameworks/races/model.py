@@ -63,8 +63,6 @@ class Scene:
 
     errors: tuple[type[Exception], ...] = ()
     """What its calls may raise besides a `StatehouseError`."""
-    later_calls: tuple[str, ...] = ()
-    """The names of the calls that are rightly refused until the procedure's own call has run."""
     exclusive_calls: tuple[str, ...] = ()
     """The names of the calls of which a random schedule has at most one."""
 

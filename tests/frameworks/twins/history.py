@@ -21,18 +21,18 @@ class History:
     """The history of one seed. It raises AssertionError as soon as the two threads differ."""
 
     def __init__(self, node, seed):
-        self._node, self._rng = node, random.Random(seed)
+        self._rng = random.Random(seed)
         self._numbers = itertools.count()
         self._graph = RandomGraph(self._rng)
-        self._erases = self._rng.random() < 0.3
+        has_independent_copies = self._rng.random() < 0.3
         self._durabilities = self._rng.choice([["sync"], ["async"], ["exit"], DURABILITIES])
-        saver = WatchedSaver(node.client, erase_on_delete=self._erases)
+        saver = WatchedSaver(node.client, erase_on_delete=has_independent_copies)
         self._ours = Thread(self._graph, saver, "thread")
         self._twin = Thread(self._graph, TwinSaver(), "twin")
         self._copies = []
         """Copies that nobody continues, each with its state."""
-        self._is_pruned = self._has_erased = False
-        self.log = [f"{self._graph}{', erasing' if self._erases else ''}"]
+        self._is_pruned = False
+        self.log = [f"{self._graph}{', erasing' if has_independent_copies else ''}"]
         """What has happened, to explain a failure."""
 
     async def roll_back_last_runs(self):
@@ -75,13 +75,11 @@ class History:
         await self._maybe_prune_or_copy(may_move=False)
         gone = []
         for call in self._calls_for(runs):
-            if not await self._delete(call, may_refuse=self._is_pruned or self._has_erased):
+            if not await self._delete(call, may_refuse=self._is_pruned):
                 break
             gone += call
         self._twin = twins[len(runs) - len(gone)]
         await self._compare()
-        if self._erases and not self._copies:
-            await self._check_erased(gone)
         if gone and self._rng.random() < 0.4:
             # The Agent Server repeats the call, and the next run may have begun by then.
             await self._run(self._twin)
@@ -96,8 +94,6 @@ class History:
         await self._ours.execute(run, while_hanging=roll_back)
         await roll_back()
         await self._compare()
-        if self._erases and not self._copies:
-            await self._check_erased([run.id])
 
     def _calls_for(self, runs):
         """Return the ids for one call, in any order, or for one call each, newest first."""
@@ -128,7 +124,6 @@ class History:
             self.log.append("refused")
             assert (await self._ours.state(), await self._ours.stored()) == before
             return False
-        self._has_erased |= self._erases
         return True
 
     async def _maybe_prune_or_copy(self, *, may_move):
@@ -153,11 +148,6 @@ class History:
             assert await self._ours.history() == await self._twin.history()
         for copy, state in self._copies:
             assert await copy.state() == state
-
-    async def _check_erased(self, run_ids):
-        await self._node.finish_erasures()
-        stored = {":".join(marker) for marker in self._node.stored_markers()}
-        assert not stored.intersection(run_ids)
 
     async def _try_each_input(self):
         kinds = ["input", "none", "resume", "resume all"]

@@ -476,7 +476,7 @@ describe("a thread", () => {
     expect(history.includes("my secret")).toBe(!erases);
   });
 
-  test("leaves a copy of the thread whole, even with eraseOnDelete", async () => {
+  test("erases nothing with eraseOnDelete until the thread's fork is deleted", async () => {
     const saver = newSaver({ eraseOnDelete: true });
     const copy = { configurable: { thread_id: "copy" } };
     await chat(saver).invoke({ messages: ["shared"] }, config);
@@ -485,16 +485,20 @@ describe("a thread", () => {
     await chat(saver).invoke({ messages: ["my secret"] }, config);
     const before = await textsOf(saver, copy);
 
-    await saver.deleteThread("t");
+    await expect(saver.deleteThread("t")).rejects.toMatchObject({
+      cause: { reason: "IncompleteDeletion", message: expect.stringContaining("'copy'") as string },
+    });
 
+    expect(await saver.getTuple(THREAD)).toBeUndefined();
     expect(await textsOf(saver, copy)).toEqual(before);
-    await chat(saver).invoke({ messages: ["later"] }, copy);
+    await saver.deleteThread("copy");
+    await saver.deleteThread("t");
     const history = await inPython(
       saver,
       `\n    result = repr([op.value for event in db.replay() for op in event.operations])`,
     );
     expect(history).not.toContain("my secret");
-    expect(await textsOf(saver, copy)).toEqual(expect.arrayContaining(["shared", "later"]));
+    expect(history).not.toContain("shared");
   });
 });
 

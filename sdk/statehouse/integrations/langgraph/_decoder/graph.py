@@ -22,6 +22,9 @@ from statehouse.conversations._formats.content import (
 )
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._decoder.serialization import loads, opaque, written_items
+from statehouse.integrations.langgraph._decoder.unfinished_copies import (
+    is_unfinished_copy,
+)
 from statehouse.integrations.langgraph._format.chunks import NO_VALUE, Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     BRANCH,
@@ -237,8 +240,9 @@ class GraphReader:
         latest = (await self.checkpoints([(self._id_of(rows[0].key), 0)]))[0] if rows else None
         if newest.value == UNFINISHED_COPY:
             # Once the copy is finished, its earlier points are ordinary steps.
-            now = await self.source.client.get_state(self.source.agent_id, self.keys.newest)
-            if now.value != UNFINISHED_COPY:
+            client, thread = self.source.client, self.source.agent_id
+            now = await client.get_state(thread, self.keys.newest)
+            if not await is_unfinished_copy(client, thread, now):
                 return latest
             loss = Placeholder.of("unsupported", "unfinished copy")
             return Checkpoint("", newest.commit_ts, loss=loss)

@@ -11,6 +11,9 @@ from langgraph.checkpoint.base import CheckpointTuple
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._bridge import ALL_VALUES, NO_VALUES, location_of
 from statehouse._values.cache import Cache, Partition
+from statehouse.integrations.langgraph._decoder.unfinished_copies import (
+    check_not_unfinished_copy,
+)
 from statehouse.integrations.langgraph._format.chunks import (
     chunk_prefixes,
     layout_of_chunks,
@@ -26,7 +29,6 @@ from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
-    check_not_unfinished_copy,
     check_well_formed,
     checkpoint_of,
     join_channels,
@@ -143,7 +145,7 @@ async def read_latest(
             *outer_query,
         ],
     )
-    check_not_unfinished_copy(graph.thread, outer[0] if outer else newest)
+    await check_not_unfinished_copy(client, graph.thread, outer[0] if outer else newest)
     last_write_key = writes[0].key if writes else ""
     return Latest(records, newest, channels, last_write_key, location_of(client).cluster_id)
 

@@ -19,12 +19,15 @@ from statehouse.conversations._decoding.tagging import (
 )
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import batches, query_bytes
+from statehouse.integrations.langgraph._decoder.unfinished_copies import (
+    check_not_unfinished_copy,
+    is_unfinished_copy,
+)
 from statehouse.integrations.langgraph._format.labels import SUBAGENT_METADATA
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LARGE_METADATA,
     NEWEST,
-    UNFINISHED_COPY,
     GraphKeys,
     id_after,
     quoted,
@@ -32,7 +35,6 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._saver.reader import (
     Match,
-    check_not_unfinished_copy,
     load_channel,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
@@ -139,9 +141,10 @@ class _Listing:
         newest = dict(zip(threads, results[len(scans) :], strict=True))
         found = []
         for scan, records in zip(scans, results, strict=False):
+            thread = scan.agent_id
             if self._is_of_one_thread:
-                check_not_unfinished_copy(scan.agent_id, newest[scan.agent_id])
-            if newest[scan.agent_id].value != UNFINISHED_COPY:
+                await check_not_unfinished_copy(client, thread, newest[thread])
+            if not await is_unfinished_copy(client, thread, newest[thread]):
                 found.append((scan, records))
         return found
 

@@ -32,7 +32,6 @@ from statehouse.integrations.langgraph._format.layout import (
     LARGE_METADATA,
     RESTORED_SEEDS,
     RUN_TAGS,
-    UNFINISHED_COPY,
     UUID_USERS,
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -159,16 +158,6 @@ def check_not_deleted(graph: GraphKeys, record: Any) -> None:
         raise LostValueError(
             f"thread {graph.thread}: checkpoint {checkpoint_id} was deleted, as by a rollback."
             f" {AFTER_FAILED_RUN}"
-        )
-
-
-def check_not_unfinished_copy(thread: str, newest: Any) -> None:
-    """Raise LostValueError if the row of a thread's `NEWEST` key says that a copy is unfinished."""
-    if newest.value == UNFINISHED_COPY:
-        raise LostValueError(
-            f"thread {thread!r} is an unfinished copy, or a fork from a point at which a copy was"
-            " unfinished. Nothing was written. Unless its copy_thread is still running, delete it"
-            " with delete_thread, and copy the original again"
         )
 
 

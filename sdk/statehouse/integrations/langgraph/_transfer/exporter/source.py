@@ -13,6 +13,9 @@ from langgraph.checkpoint.serde.base import CipherProtocol
 from statehouse import AsyncStatehouse
 from statehouse._values.names import is_shortened
 from statehouse.errors import LostValueError, TrimmedError
+from statehouse.integrations.langgraph._decoder.unfinished_copies import (
+    is_unfinished_copy,
+)
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LANGUAGE,
@@ -122,10 +125,11 @@ class SourceThread:
         thread = cls(client, agent_id, rows, write_rows, cipher)
         thread.last_commit = commit
         latest = {GraphKeys(agent_id, ns).newest: last for ns, last in thread.latest.items()}
-        if any(row.value == UNFINISHED_COPY for row in pointers):
-            raise LostValueError("it is an unfinished copy")
-        if any(row.value > latest.get(row.key, "") for row in pointers):
-            raise LostValueError("its latest checkpoint was erased or trimmed")
+        for row in pointers:
+            if await is_unfinished_copy(client, agent_id, row):
+                raise LostValueError("it is an unfinished copy")
+            if row.value != UNFINISHED_COPY and row.value > latest.get(row.key, ""):
+                raise LostValueError("its latest checkpoint was erased or trimmed")
         transcripts = await client.list_keys(agent_id, prefix=TRANSCRIPTS, limit=1, at=at)
         thread.has_transcripts = bool(transcripts)
         if is_shortened(thread.thread_id):
