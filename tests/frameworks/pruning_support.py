@@ -70,7 +70,7 @@ class SteppedPrune:
 
 
 def old_erasing_prune(client, thread, *, around_deletion=nullcontext):
-    """Prune as 0.13.0 did with `erase_on_delete`: write the rest again, and erase all that is older.
+    """Prune as 0.13.0 did with `erase_on_delete`: rewrite the rest, and erase all that is older.
 
     Its data remains, and it may still run beside a newer client. `around_deletion` is entered
     after it has deleted the `NEWEST` keys, for the commit that deletes the chunks.

@@ -120,6 +120,13 @@ RECIPES = {
         ],
         otherwise=Exempt("it only reads"),
     ),
+    "remove_secret": row(
+        overlap=[workers.turn_runs_while_a_secret_is_removed],
+        crash=[workers.removal_of_a_secret_crashes],
+        forget=[workers.user_is_forgotten_while_a_secret_is_removed],
+        repeat=Exempt("the attack with a crash repeats it"),
+        stranger=Exempt("it claims the thread with its user_id, as fastapi does"),
+    ),
     "forget_pending": row(repeat=[workers.nightly_job_is_repeated], otherwise=HAS_HELD),
     "adk_delete_account": row(
         stranger=[sessions.adk_account_is_deleted_twice_beside_similar_ids], otherwise=HAS_HELD

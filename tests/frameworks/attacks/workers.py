@@ -11,7 +11,13 @@ from statehouse.errors import EffectUnknownError
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import AlreadyCommittedError, ConflictError, forgetting
+from statehouse import (
+    AlreadyCommittedError,
+    ConflictError,
+    StaleOwnerError,
+    StatehouseError,
+    forgetting,
+)
 from tests.frameworks.attacks.chats import SECRET
 from tests.frameworks.attacks.scene import ROOT, definitions, printed
 from tests.helpers import markdown
@@ -207,3 +213,69 @@ def nightly_job_is_repeated(scene):
     pending = [{"id": 1, "user_id": "ada", "email": SECRET}]
     assert [job["forget_pending"](scene.client, pending) for _ in range(2)] == [[], []]
     assert (scene.is_stored(SECRET), scene.is_stored("bob@example.com")) == (False, True)
+
+
+# -- Removing a secret from a thread
+
+
+class PastedSecret:
+    """Ada's chat, into which she has pasted a key. `thread_id` is what the application stores."""
+
+    def __init__(self, scene):
+        self.saver = StatehouseSaver(scene.client, erase_on_delete=True)
+        builder = StateGraph(MessagesState).add_node("bot", lambda _: {"messages": [("ai", "ok")]})
+        self.graph = builder.add_edge(START, "bot").compile(self.saver)
+        self.thread_id = "t"
+        for text in ("My walrus is ill", f"My key is {SECRET}"):
+            self.say(text)
+
+    def say(self, text):
+        self.graph.invoke({"messages": [text]}, self._config(), durability="sync")
+
+    def texts(self):
+        return [message.text for message in self.graph.get_state(self._config()).values["messages"]]
+
+    def remove_secret(self):
+        recipe = definitions("docs/integrations/stored-data.md", "def remove_secret(")
+        switch_to = partial(setattr, self, "thread_id")
+        recipe["remove_secret"](self.graph, "t", SECRET, user_id="ada", switch_to=switch_to)
+
+    def _config(self):
+        return {"configurable": {"thread_id": self.thread_id}, "metadata": {"user_id": "ada"}}
+
+
+def removal_of_a_secret_crashes(scene):
+    for moment in scene.each_commit():
+        chat = PastedSecret(scene)
+        with moment.crashing():
+            chat.remove_secret()
+        scene.expire_leases()
+        assert len(chat.texts()) == 4
+        if chat.thread_id == "t":
+            chat.remove_secret()
+        else:
+            chat.saver.delete_thread("t")
+        chat.say("More")
+        assert chat.texts()[::2] == ["My walrus is ill", "My key is [removed]", "More"]
+        assert not scene.is_stored(SECRET)
+
+
+def turn_runs_while_a_secret_is_removed(scene):
+    def try_turn(chat, answered):
+        with suppress(StaleOwnerError):
+            chat.say("More")
+            answered.append("More")
+
+    for moment in scene.each_commit():
+        chat, answered = PastedSecret(scene), []
+        with moment.pausing_for(partial(try_turn, chat, answered)):
+            chat.remove_secret()
+        assert chat.texts()[4::2] == answered
+
+
+def user_is_forgotten_while_a_secret_is_removed(scene):
+    for moment in scene.each_commit():
+        chat = PastedSecret(scene)
+        with moment.pausing_for(partial(scene.forget, "ada")), suppress(StatehouseError):
+            chat.remove_secret()
+        assert scene.is_stored("walrus") != moment.was_reached

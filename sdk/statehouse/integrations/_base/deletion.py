@@ -1,5 +1,8 @@
 """Deletes data for the integrations, and erases it where `erase_on_delete` is set.
 
+Only what is deleted as a whole is erased. An erasure must never depend on values that were written
+again to survive it, because a restore repeats it in a backup that lacks them.
+
 A crash must not leave a value deleted but never erased, and an erasure must not affect what was
 written after the delete. There are two ways to get both:
 
