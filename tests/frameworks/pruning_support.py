@@ -83,7 +83,7 @@ def old_erasing_prune(client, thread, *, around_deletion=nullcontext):
         for row in client.scan_prefix(thread, layout.THREAD_KEYS):
             if row.key.startswith(layout.CHANNELS) and row.commit_ts < start:
                 tx.delete(thread, row.key)
-            elif row.key.startswith((layout.TRANSCRIPTS, layout.WRITES)):
+            elif row.key.startswith(layout.TRANSCRIPTS):
                 tx.write(thread, row.key, row.value)
     for record in client.scan_prefix(thread, layout.CHECKPOINTS):
         graph, checkpoint_id = layout.GraphKeys.of_checkpoint(thread, record.key)
@@ -98,4 +98,6 @@ def old_erasing_prune(client, thread, *, around_deletion=nullcontext):
                     tx.write(thread, key, part)
             tx.write(thread, graph.newest, checkpoint_id)
             tx.write(thread, record.key, content)
+        for row in client.scan_prefix(thread, graph.writes(checkpoint_id)):
+            client.put(thread, row.key, row.value, reason=AFTER_REWRITE)
     client.erase(thread, prefix=layout.THREAD_KEYS, before=start, reason=AFTER_REWRITE, timeout=0)

@@ -268,7 +268,7 @@ def test_retention_keeps_the_chunks_that_are_reused(tmp_path, monkeypatch, kind)
     retention_runner(tmp_path, monkeypatch)(scenario)
 
 
-def test_a_copy_lacks_the_part_of_a_snapshot_that_only_a_pruned_branch_has(statehouse):
+def test_erasure_removes_the_snapshots_of_all_branches(statehouse):
     def is_stored(page):
         values = [item.value for event in statehouse.replay() for item in event.operations]
         return any(isinstance(value, bytes) and page[:32] in value for value in values)
@@ -283,8 +283,9 @@ def test_a_copy_lacks_the_part_of_a_snapshot_that_only_a_pruned_branch_has(state
         saver.prune(["t"])
         saver.copy_thread("t", "copy")
         saver.delete_thread("t")
-        assert not any(map(is_stored, pages([14, 15])))
         assert stored_log(Deltas, config_of("copy")) == pages(range(5))
+        saver.delete_thread("copy")
+        assert not any(map(is_stored, pages([*range(5), 14, 15])))
 
 
 @pytest.mark.parametrize("size_bytes", [PAGE_BYTES, pytest.param(12 * MIB, marks=pytest.mark.slow)])

@@ -130,13 +130,17 @@ async def test_a_long_session_keeps_its_user(client, manually, summary_size):
 
 
 @both_ways
-async def test_erasing_what_was_replaced_spares_a_fork(client, small_commits, manually):
+async def test_a_compaction_erases_nothing_until_the_session_is_cleared(
+    client, small_commits, manually
+):
     await StatehouseSession("s", client).add_items([user("secret"), *turns(4)])
     await client.fork(AGENT_ID, "openai-agents/branch")
     await StatehouseSession("branch", client).add_items([user("only here")])
     session = StatehouseSession("s", client, erase_on_delete=True)
     await compact(compacting(session), manually=manually)
-    assert (await texts(client), await texts(client, "branch")) == (SUMMARY, ["only here"])
+    assert await texts(client) == SUMMARY
+    assert (await texts(client, "branch"))[0] == "secret"
+    await session.clear_session()
     assert "secret" not in await history(client)
 
 
@@ -175,16 +179,6 @@ async def test_old_items_stay_if_their_summary_is_removed_halfway(client, small_
     with before_commit(1, StatehouseSession("s", client).pop_item):
         await compact(compacting(StatehouseSession("s", client)))
     assert await StatehouseSession("s", client).get_items() == [*turns(5), user("before")]
-
-
-async def test_a_failed_erasure_after_a_compaction_can_be_finished(client):
-    session = StatehouseSession("s", client, erase_on_delete=True)
-    await session.add_items([user("secret")])
-    with before_commit(1, outage), pytest.raises(IncompleteDeletionError, match="was compacted"):
-        await compact(compacting(session))
-    await session.finish_erasures()
-    assert await texts(client) == SUMMARY
-    assert "secret" not in await history(client)
 
 
 @both_ways

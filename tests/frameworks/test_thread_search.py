@@ -182,9 +182,8 @@ def test_deleting_a_run_restores_the_earlier_status_and_metadata(client):
     assert ids(client) == []
 
 
-@pytest.mark.parametrize("erase", [False, True])
-def test_pruned_thread_keeps_its_users(client, erase):
-    saver = StatehouseSaver(client, erase_on_delete=erase)
+def test_pruned_thread_keeps_its_users(client):
+    saver = StatehouseSaver(client)
     run(saver, "t", user_id="cy")
     client.set_attributes("t", {"user_id": []})
     for metadata in ({"user_id": "ada"}, {"user_id": "bob"}, {}):
@@ -198,21 +197,17 @@ def test_pruned_thread_keeps_its_users(client, erase):
     assert sorted(history.values["user_id"]) == ["ada", "bob", "cy"]
 
 
-@pytest.mark.parametrize("deletion", ["delete_thread", "prune"])
-def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
+def test_erasing_deletes_leave_no_metadata_in_history(client):
     saver = StatehouseSaver(client, erase_on_delete=True)
     run(saver, "t", ticket="secret")
     run(saver, "t", user_id="ada")
     client.put("t", "own key", 1)
-    if deletion == "prune":
-        saver.prune(["t"])
-    else:
-        saver.copy_thread("t", "copy")
-        run(saver, "copy")
-        saver.delete_thread("t")
-        saver.delete_thread("copy")
+    saver.copy_thread("t", "copy")
+    run(saver, "copy")
+    saver.delete_thread("t")
+    saver.delete_thread("copy")
     assert "secret" not in str([event.to_dict() for event in client.replay()])
-    assert ids(client, metadata={"user_id": "ada"}) == (["t"] if deletion == "prune" else [])
+    assert ids(client, metadata={"user_id": "ada"}) == []
     assert client.get("t", "own key") == 1
 
 
