@@ -14,6 +14,7 @@ from statehouse import limits
 from statehouse._async.group import AsyncGroup
 from statehouse._calls import leases, reads
 from statehouse._calls.scope import Scope
+from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import AsyncSession
 from statehouse._wire.requests import checked_name, checked_us, checked_wait_s
 from statehouse.errors import InvalidRequestError, StatehouseError
@@ -58,9 +59,12 @@ class AsyncLease(HeldLease):
             OutcomeUnknownError: It may have been acquired. It is not renewed, and expires by
                 itself.
         """
+        await self._acquire(None)
+
+    async def _acquire(self, together_with: BaseTransaction | None) -> None:
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
-        await self._session.run(leases.acquire, self, self._wait_s, self._claims)
+        await self._session.run(leases.acquire, self, self._wait_s, self._claims, together_with)
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     async def release(self) -> None:

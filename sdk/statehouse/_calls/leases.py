@@ -30,24 +30,35 @@ _LEASE_LOST_ERRORS: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
 async def acquire(
-    session: Session, lease: HeldLease, wait_s: float, claims: tuple[HeldLease, ...] = ()
+    session: Session,
+    lease: HeldLease,
+    wait_s: float,
+    claims: tuple[HeldLease, ...] = (),
+    together_with: BaseTransaction | None = None,
 ) -> None:
     """Acquire a lease, waiting up to `wait_s` for its holder before raising LeaseHeldError.
 
     The acquisition requires the claims. Renewals and the release require only the lease itself.
+
+    The first try is made in the transaction `together_with`, which saves a commit. If that meets a
+    holder or a conflict, it writes nothing, and the lease is acquired alone.
     """
     give_up_at_s = time.monotonic() + wait_s
     # Fetched first, so that a failure does not leave the lease held.
     lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
-        tx = BaseTransaction(lease.namespace, None, None, claims)
+        tx = together_with or BaseTransaction(lease.namespace, None, None, claims)
+        is_alone, together_with = together_with is None, None
         tx._buffer_system_change(
             lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
         )
         try:
             advice = "wait until it expires"
             commit_ts = await committed(session, tx, f"acquiring {lease}", advice)
+        except errors.ConflictError:
+            if is_alone:
+                raise
         except errors.LeaseHeldError:
             if time.monotonic() >= give_up_at_s:
                 raise

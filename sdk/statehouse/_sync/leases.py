@@ -14,6 +14,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import limits
 from statehouse._calls import leases, reads
 from statehouse._calls.scope import Scope
+from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import BlockingSession
 from statehouse._sync.group import Group
 from statehouse._wire.requests import checked_name, checked_us, checked_wait_s
@@ -59,9 +60,12 @@ class Lease(HeldLease):
             OutcomeUnknownError: It may have been acquired. It is not renewed, and expires by
                 itself.
         """
+        self._acquire(None)
+
+    def _acquire(self, together_with: BaseTransaction | None) -> None:
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
-        self._session.run(leases.acquire, self, self._wait_s, self._claims)
+        self._session.run(leases.acquire, self, self._wait_s, self._claims, together_with)
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     def release(self) -> None:

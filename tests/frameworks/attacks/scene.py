@@ -103,10 +103,10 @@ class Moment:
         may_continue, started = threading.Event(), []
 
         def noting(acquire):
-            def noted(lease):
+            def noted(lease, together_with):
                 if started:
                     may_continue.set()
-                return acquire(lease)
+                return acquire(lease, together_with)
 
             return noted
 
@@ -117,8 +117,8 @@ class Moment:
             assert may_continue.wait(WAIT_S)
 
         with (
-            patch.object(Lease, "acquire", noting(Lease.acquire)),
-            patch.object(AsyncLease, "acquire", noting(AsyncLease.acquire)),
+            patch.object(Lease, "_acquire", noting(Lease._acquire)),
+            patch.object(AsyncLease, "_acquire", noting(AsyncLease._acquire)),
             self.pausing_for(start_second),
             ThreadPoolExecutor(1) as pool,
         ):
