@@ -84,7 +84,8 @@ async def forget(
         check: Texts that must no longer occur, such as an email address. All history is searched
             for them, and what has them is proposed. They are not stored.
         erase: The names of the proposals to erase.
-        keep: The names of the proposals and shared threads to keep.
+        keep: The names of the proposals and shared threads to keep. An agent, such as `orders`,
+            stands for all of its keys that are proposed and not in `erase`.
         include_shared: Also erase the threads that other users share.
         accept: How many places may stay unexamined, by kind: `no-user`, `lost-link` or
             `unsearched`. For example, `{"no-user": 20}`.

@@ -81,7 +81,7 @@ class Request:
         memories: Names of namespaces or items of the LangGraph store.
         include_shared: Whether to erase the threads that are shared with someone else.
         erase: The names or groups of the proposals that are accepted.
-        keep: The names or groups of the proposals and shared threads that are declined.
+        keep: The names, groups or agents of the proposals that are declined, and shared threads.
         checks: Texts that must no longer occur. They are sent only to the node's search.
         accept: For each kind of `Gap`, how many unexamined places the operator accepts at most.
 
@@ -127,12 +127,23 @@ class Request:
         return gap.count <= self.accept.get(gap.kind, 0)
 
     def decision_name(self, proposal: "Item") -> str:
-        """Return the name that decides a proposal: its own if that is given, or else its group's.
+        """Return the name that decides a proposal: its own, its group's, or its kept agent's.
 
-        So `--erase memories/u1 --keep memories/u1/invoice` keeps the invoice.
+        The narrowest that is given decides. So `--erase memories/u1 --keep memories/u1/invoice`
+        keeps the invoice, and `--keep orders --erase orders/7` erases that order.
         """
-        is_named = proposal.name in self.erase or proposal.name in self.keep
-        return proposal.name if is_named else proposal.group
+        for name in (proposal.name, proposal.group):
+            if name in self.erase or name in self.keep:
+                return name
+        if proposal.kind == "memory":
+            agent = Address(proposal.address.agent_id)
+            # The store's agent `store/orders` is shown as `orders`. But to keep the namespace `u1`
+            # because others wrote there is no decision about the customer's own memories in it.
+            if agent.name in self.keep and not self.is_named_after_customer(agent):
+                return agent.name
+            if agent.agent_id in self.keep:
+                return agent.agent_id
+        return proposal.group
 
     @property
     def customer_ids(self) -> set[str]:
