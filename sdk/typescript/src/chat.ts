@@ -37,6 +37,8 @@ export interface ChatPage<Message> {
   metadata: Record<string, string[]>;
   /** If the id is unused: the users of its deleted chats, unless those were erased or trimmed. */
   formerUsers: string[];
+  /** Whether there is no chat, and the application uses its agent for something else. */
+  isForeign: boolean;
 }
 
 /**
@@ -82,6 +84,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
     let at: number | undefined;
     let metadata: Record<string, string[]> = {};
     let formerUsers: string[] = [];
+    let isForeign = false;
     while (keys.length < count) {
       const limit = Math.min(count - keys.length, PAGE_SIZE);
       const request = { chat_id: this.id, limit, before, at };
@@ -90,10 +93,11 @@ export class Chat<Message extends object = Record<string, unknown>> {
       messages.unshift(...(page.messages as Message[]));
       keys.unshift(...page.keys);
       [before, at, metadata] = [page.earlier ?? undefined, page.served_at, page.metadata];
-      formerUsers = page.former_users;
+      [formerUsers, isForeign] = [page.former_users, page.is_foreign];
       if (before === undefined) break;
     }
-    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before, metadata, formerUsers };
+    const lastKey = keys.at(-1) ?? "";
+    return { messages, keys, lastKey, earlier: before, metadata, formerUsers, isForeign };
   }
 
   /**

@@ -2827,7 +2827,7 @@ export interface components {
             /** @default [] */
             reads?: components["schemas"]["Receipt"][];
             /** @default [] */
-            writes?: (components["schemas"]["Put"] | components["schemas"]["Delete"])[];
+            writes?: (components["schemas"]["Put"] | components["schemas"]["Delete"] | components["schemas"]["Increment"])[];
             /** @default [] */
             preconditions?: components["schemas"]["Precondition"][];
             /** @default null */
@@ -2899,6 +2899,8 @@ export interface components {
          *     `metadata` has the values, as text, of each name by which the chat is found at `served_at`.
          *     If the id is unused, `former_users` has the users of its deleted chats, unless those were erased
          *     or trimmed. A new chat of another user would keep `forget` from erasing them.
+         *     `is_foreign` means that there is no chat, and the application uses that agent for something
+         *     else. A chat there would let `forget` erase the application's data.
          *     `position` is for the next append. It is null in an empty chat, and with `before`.
          */
         ChatReadResponse: {
@@ -2909,6 +2911,7 @@ export interface components {
                 [key: string]: string[];
             };
             former_users: string[];
+            is_foreign: boolean;
             served_at: number;
             position: components["schemas"]["ThreadPosition"] | null;
         };

@@ -150,6 +150,10 @@ export class ChatTurn implements StepState {
     this.#currentStep().put(agentId, key, value, options);
   }
 
+  increment(agentId: string, key: string, amount?: number, options?: ValueOptions): void {
+    this.#currentStep().increment(agentId, key, amount, options);
+  }
+
   delete(agentId: string, key: string, options?: StepCondition): void {
     this.#currentStep().delete(agentId, key, options);
   }

@@ -1,4 +1,5 @@
 /** The buffered writes of a transaction or a chat step. */
+import { invalidRequest } from "./errors.js";
 import {
   decodeValue,
   encodeValue,
@@ -8,7 +9,7 @@ import {
 } from "./records.js";
 import type { Schemas } from "./transport.js";
 
-export type Operation = Schemas["Put"] | Schemas["Delete"];
+export type Operation = Schemas["Put"] | Schemas["Delete"] | Schemas["Increment"];
 
 export function putOf(
   agentId: string,
@@ -23,26 +24,44 @@ export function deleteOf(agentId: string, key: string): Operation {
   return { op: "delete", agent_id: agentId, key };
 }
 
+export function incrementOf(
+  agentId: string,
+  key: string,
+  amount: number,
+  { ttlSeconds }: ValueOptions,
+): Operation {
+  if (!Number.isSafeInteger(amount)) {
+    throw invalidRequest(`an increment must be a safe integer, not ${amount}`);
+  }
+  return { op: "increment", agent_id: agentId, key, amount, ttl: ttlSeconds };
+}
+
 /** Return a text that identifies a key of an agent in a `Map`. */
 export function addressOf(agentId: string, key: string): string {
   return JSON.stringify([agentId, key]);
 }
 
-/** The last operation on each key. */
+/** For each key, its last put or delete, and the increments after that. */
 export class WriteBuffer {
-  readonly #operations = new Map<string, Operation>();
+  readonly #operations = new Map<string, Operation[]>();
 
   get operations(): Operation[] {
-    return [...this.#operations.values()];
+    return [...this.#operations.values()].flat();
   }
 
   add(operation: Operation): void {
-    this.#operations.set(addressOf(operation.agent_id, operation.key), operation);
+    const address = addressOf(operation.agent_id, operation.key);
+    const earlier = operation.op === "increment" ? (this.#operations.get(address) ?? []) : [];
+    this.#operations.set(address, [...earlier, operation]);
+  }
+
+  has(agentId: string, key: string): boolean {
+    return this.#operations.has(addressOf(agentId, key));
   }
 
   /** Return a key as it will be after the commit, or undefined if it is not written. */
   record<T>(agentId: string, key: string): StateRecord<T> | undefined {
-    const operation = this.#operations.get(addressOf(agentId, key));
+    const operation = this.#operations.get(addressOf(agentId, key))?.at(-1);
     return operation && uncommitted(operation);
   }
 
@@ -57,6 +76,10 @@ export class WriteBuffer {
 }
 
 function uncommitted<T>(operation: Operation): StateRecord<T> {
+  if (operation.op === "increment") {
+    const name = `key ${JSON.stringify(operation.key)}`;
+    throw invalidRequest(`${name} was incremented, so its value is only known after the commit`);
+  }
   return {
     key: operation.key,
     exists: operation.op === "put",

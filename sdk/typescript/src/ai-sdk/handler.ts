@@ -179,6 +179,7 @@ class Chats {
     if (!isNew && (users.length !== 1 || users[0] !== user)) throw new Refusal(403, NOT_YOURS);
     // A second user would make the deleted chat shared, and `forget` could erase it for neither.
     if (page.formerUsers.some((former) => former !== user)) throw new Refusal(403, NOT_YOURS);
+    if (page.isForeign) throw new Refusal(403, NOT_YOURS);
     return new Transcript(page);
   }
 }
@@ -210,6 +211,9 @@ function refuseInvalid(error: unknown): never {
 }
 
 function checkedUser(user: unknown): string {
+  if (typeof user === "string" && user.includes("\0")) {
+    throw invalidRequest("a user must not contain NUL");
+  }
   if (typeof user === "string" ? user !== "" : Number.isFinite(user)) return String(user);
   const kind = typeof user === "string" || typeof user === "number" ? `"${user}"` : typeof user;
   throw invalidRequest(`a user must be a non-empty string or a number, not ${kind}`);

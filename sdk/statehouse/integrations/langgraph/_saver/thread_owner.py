@@ -6,9 +6,8 @@ for neither of them. An erased thread leaves nothing to protect, so its id is un
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import aclosing, suppress
 
-from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, ThreadNotOwnedError
+from statehouse import AsyncStatehouse, InvalidRequestError, ThreadNotOwnedError
 from statehouse._values.names import RESERVED
 from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
@@ -16,13 +15,12 @@ from statehouse.conversations._decoding.tagging import (
     attribute_value,
     user_attributes,
 )
-from statehouse.conversations._threads.generations import ends_generation, replay_generations
+from statehouse.integrations._base.agent_use import has_been_used
 from statehouse.integrations._base.fence import thread_deleted
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.integrations.langgraph._format.user_field import user_id_of
 from statehouse.integrations.langgraph._saver.tagging import NAME
 from statehouse.models import ABSENT
-from statehouse.models.events import LeaseChange, Operation
 
 Attributes = Mapping[str, Sequence[str]]
 
@@ -37,6 +35,11 @@ class OwnerCheck:
             # None is what a session without a login gives, so it must not turn the check off.
             raise InvalidRequestError(
                 f"user_id is {user_id!r:.80}; use a non-empty string, an integer or a UUID"
+            )
+        if "\0" in (self._user_id or ""):
+            # LangGraph removes NUL from a run's metadata, so `ada\0` would begin a thread of `ada`.
+            raise InvalidRequestError(
+                f"user_id {user_id!r:.80} contains NUL; nothing was written. Refuse the request"
             )
         self._did_thread_exist = False
 
@@ -70,13 +73,13 @@ async def _check(client: AsyncStatehouse, agent_id: str, user_id: str) -> bool:
         _require_owner(agent_id, await client.get_attributes(agent_id), user_id)
         return True
 
-    has_been_used = await _has_been_used(client, agent_id)
+    is_used = await has_been_used(client, agent_id, _is_data)
     names = [FRAMEWORK, *user_attributes({})]
     histories = await client.tooling.attribute_history(agent_id=agent_id, names=names)
     past = histories[0].values if histories else {}
     has_had_attributes = bool(histories and histories[0].last)
     has_foreign_attributes = has_had_attributes and not _is_langgraph(past)
-    if has_been_used or has_foreign_attributes or _users_in(past):
+    if is_used or has_foreign_attributes or _users_in(past):
         _require_owner(agent_id, past, user_id)
     return False
 
@@ -102,44 +105,6 @@ def _users_in(attributes: Attributes) -> list[str]:
 
 def _is_langgraph(attributes: Attributes) -> bool:
     return list(attributes.get(FRAMEWORK, ())) == [NAME]
-
-
-async def _has_been_used(client: AsyncStatehouse, agent_id: str) -> bool:
-    """Return whether an agent without checkpoints has other data or leases, now or in its history.
-
-    The history matters because an application's queue may be empty for a moment, or its lock free.
-    A thread in the agent of that lock would block it, and forgetting the thread would revoke it.
-    Claims do not count, since a thread has one before it has anything else.
-    """
-    first = await client.list_keys(agent_id, limit=1)
-    last = await client.list_keys(agent_id, limit=1, reverse=True) if first else []
-    if any(_is_data(key) for key in first + last):
-        return True
-    if any(lease.name for lease in await client.leases.list(agent_id)):
-        return True
-
-    has_had_lease = False
-    with suppress(NotFoundError):
-        async with aclosing(replay_generations(client, agent_id, preview_bytes=0)) as events:
-            async for event in events:
-                if any(map(_wrote_readable_data, event.operations)):
-                    return True
-                if ends_generation(event):
-                    has_had_lease = False  # An erased thread's leases stay in its history.
-                elif any(map(_is_named_lease, event.operations)):
-                    has_had_lease = True
-    return has_had_lease
-
-
-def _wrote_readable_data(operation: Operation) -> bool:
-    wrote_a_value = not operation.system_change and not operation.deleted
-    has_lost_its_value = operation.erased or operation.trimmed
-    return wrote_a_value and not has_lost_its_value and _is_data(operation.key)
-
-
-def _is_named_lease(operation: Operation) -> bool:
-    change = operation.system_change
-    return isinstance(change, LeaseChange) and bool(change.name)
 
 
 def _is_data(key: str) -> bool:
