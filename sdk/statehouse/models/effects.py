@@ -10,6 +10,7 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from statehouse.models.events import LeaseChange, Operation
 from statehouse.models.history import KeyVersion
 from statehouse.models.leases import LeaseToken
 from statehouse.models.state import Model, StateResult
@@ -18,6 +19,9 @@ BEGUN: Final = "begun"
 DONE: Final = "done"
 FAILED: Final = "failed"
 LOST: Final = "lost"
+
+STATE_METADATA: Final = "effect.state"
+"""A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +104,14 @@ class Effect(Model):
     def __str__(self) -> str:
         key_suffix = f" {self.key!r}" if self.key else ""
         return f"effect {self.name!r}{key_suffix} of run {self.run_id!r}"
+
+
+def is_routine_lease(operation: Operation) -> bool:
+    """Return whether an operation takes or releases an effect's lease. An expiry is not routine."""
+    change = operation.system_change
+    if not isinstance(change, LeaseChange) or operation.action == "expire":
+        return False
+    return change.name.startswith("effects/") and Effect.is_record_key(change.name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from statehouse._values.formatting import (
     format_value_summary,
     one_line,
 )
+from statehouse.models.effects import is_routine_lease
 from statehouse.models.events import (
     Metadata,
     Operation,
@@ -238,7 +239,7 @@ class Tree:
     def _write_lines(self, commit: ExplainedCommit) -> list[str]:
         # The explained key first, then what led to it.
         operations = sorted(
-            commit.operations,
+            (operation for operation in commit.operations if not is_routine_lease(operation)),
             key=lambda operation: (operation.key != self._explanation.key, operation.value is None),
         )
         shown = operations if self._full else operations[:_WRITES_SHOWN]
