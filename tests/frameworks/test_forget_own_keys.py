@@ -256,3 +256,18 @@ def test_the_chat_guide_erases_the_profile_with_the_account(client):
         guide["delete_account"](user_id, "request")
     assert EMAIL not in history_of(client)
     assert client.get("profiles", "u2") == "stays"
+
+
+def test_keep_names_an_agent_and_a_narrower_decision_wins(client):
+    with Chat("m", client, metadata={"user_id": "mallory"}).step() as step:
+        step.append({"role": "user", "content": "Refund both"})
+        for agent_id, key in [("orders", "1"), ("orders", "2"), ("orders/archive", "3")]:
+            step.put(agent_id, key, "refunded")
+    StatehouseStore(client).put(("refunded", "mallory"), "4", {"amount": 5})
+    # Only keeping can be decided for a whole agent, which may have other customers' keys.
+    assert len(forget(client, **MALLORY, erase=["orders"], dry_run=True).proposed) == 4
+
+    report = incomplete(client, keep=["orders", "refunded"], erase=["orders/2"])
+    assert names(report.kept) == ["orders/1", "refunded/mallory/4"]
+    assert names(report.proposed) == ["orders/archive/3"]
+    assert client.list_keys("orders") == ["1"]

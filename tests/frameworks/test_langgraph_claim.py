@@ -258,7 +258,7 @@ def test_ids_are_compared_as_the_saver_stores_them(statehouse, user_id, thread_i
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("user_id", [None, "", True])
+@pytest.mark.parametrize("user_id", [None, "", True, "ada\0"])
 def test_a_missing_login_does_not_turn_the_check_off(statehouse, user_id):
     saver = StatehouseSaver(statehouse)
     with pytest.raises(InvalidRequestError, match="user_id"), saver.claim("t", user_id=user_id):

@@ -43,7 +43,7 @@ print(len(app.get_state(config).values["messages"]))
 def test_the_example_does_what_its_page_shows(tmp_path):
     directory = shutil.copytree(EXAMPLE, tmp_path / "example", ignore=lambda *_: ["refund-data"])
     page = markdown.snippets("README.md", (EXAMPLE / "README.md").read_text("utf-8"))
-    assert markdown.run(page, directory=directory, environment=os.environ, replacements={}) == 2
+    assert markdown.run(page, directory=directory, environment=os.environ, replacements={}) == 3
     lines = (EXAMPLE / "agent.py").read_text("utf-8").splitlines()
     assert [line.strip() for line in lines if re.search(r"Statehouse\w*\(", line)] == [
         'checkpointer=StatehouseSaver("./refund-data"),',

@@ -30,7 +30,7 @@ def data(tmp_path_factory):
         name: value for name, value in os.environ.items() if not name.startswith("STATEHOUSE_")
     }
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    assert markdown.run(page, directory=directory, environment=environment, replacements={}) == 2
+    assert markdown.run(page, directory=directory, environment=environment, replacements={}) == 3
     return str(directory / "refund-data")
 
 

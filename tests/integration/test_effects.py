@@ -5,8 +5,9 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -23,6 +24,7 @@ from statehouse.errors import (
 )
 
 from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Statehouse, limits
+from tests.helpers.interruptions import before_commit
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
@@ -54,6 +56,65 @@ def test_effect_runs_once_and_retries_get_its_result(client, agent_id):
     assert client.effect(agent_id, "run 2", "charge", bank.charge, key="a/b") == {"receipt": 2}
     assert bank.charges == [1, 2]
     assert client.effects.list_unknown(agent_id) == []
+
+
+@pytest.mark.parametrize("error", [None, KeyError("declared"), TimeoutError("unknown")])
+def test_uncontended_effect_takes_two_commits_and_holds_its_lease_between(client, agent_id, error):
+    held = []
+
+    def charge(context):
+        held.extend((lease.commit_ts, context.token.commit_ts) for lease in leases_now())
+        return Bank().charge(error=error)
+
+    leases_now = partial(client.leases.list, agent_id)
+    with suppress(EffectFailedError, TimeoutError):
+        client.effect(agent_id, "r", "charge", charge, failures=(KeyError,))
+    start, _outcome = client.replay(agent_id)
+    assert (held, leases_now()) == ([(start.commit_ts, start.commit_ts)], [])
+
+
+def test_effect_that_is_overtaken_before_its_start_returns_the_others_result(client, agent_id):
+    bank = Bank()
+
+    async def overtake():
+        client.effect(agent_id, "r", "charge", bank.charge)
+
+    with before_commit(0, overtake):
+        assert client.effect(agent_id, "r", "charge", bank.charge) == {"receipt": 1}
+    assert (bank.charges, client.leases.list(agent_id)) == ([1], [])
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+def test_lease_that_ends_before_the_start_is_confirmed_is_taken_again(
+    client, agent_id, monkeypatch, is_taken_over
+):
+    bank, committed = Bank(), leases.committed
+
+    async def confirmed_late(*arguments):
+        monkeypatch.setattr(leases, "committed", committed)
+        sent_s = time.monotonic()
+        commit_ts = await committed(*arguments)
+        eventually(lambda: not client.leases.list(agent_id) and time.monotonic() > sent_s + 1)
+        if is_taken_over:
+            client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry")
+        return commit_ts
+
+    monkeypatch.setattr(leases, "committed", confirmed_late)
+    assert client.effect(agent_id, "r", "charge", bank.charge, ttl=1) == {"receipt": 1}
+    assert bank.charges == [1]
+
+
+def test_outcome_does_not_release_the_lease_of_another_worker(client, agent_id):
+    other = client.lease(agent_id, "effects/r/charge", ttl=60, holder="other")
+
+    def charge():
+        client.leases.revoke(agent_id, other.name)
+        other.acquire()
+        return 17
+
+    assert client.effect(agent_id, "r", "charge", charge) == 17
+    assert [lease.holder for lease in client.leases.list(agent_id)] == ["other"]
+    other.release()
 
 
 def test_different_arguments_under_the_same_key_are_rejected(client, agent_id):

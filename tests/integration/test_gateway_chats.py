@@ -72,6 +72,21 @@ def test_a_deleted_chat_names_its_user_until_it_is_erased(gateway):
         assert gateway.call("chats/read", chat_id="ben")["former_users"] == users
 
 
+def test_an_agent_that_the_application_uses_is_foreign_to_a_chat(gateway, statehouse):
+    statehouse.put("chat/settings", "model", "large")
+    statehouse.put("chat/queue", "job", 1)
+    statehouse.delete("chat/queue", "job")
+    with statehouse.lease("chat/lock", "nightly"), statehouse.begin_transaction() as tx:
+        tx.set_attributes("chat/tagged", {"team": "billing"})
+    for chat_id, erase in [("deleted", False), ("erased", True)]:
+        title = put(f"chat/{chat_id}", "title", "Hi")
+        gateway.call("chats/append", chat_id=chat_id, messages=[HI], writes=[title])
+        gateway.call("chats/delete", chat_id=chat_id, erase=erase)
+    chat_ids = ["settings", "queue", "lock", "tagged", "deleted", "erased", "new"]
+    foreign = [name for name in chat_ids if gateway.call("chats/read", chat_id=name)["is_foreign"]]
+    assert foreign == ["settings", "queue", "lock", "tagged"]
+
+
 def test_a_rejected_step_stores_nothing(gateway, statehouse):
     request = {"chat_id": "ben", "messages": [HI], "writes": [put("orders", "1", 80)]}
     for change, status in [
@@ -98,7 +113,7 @@ def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
     assert (first.pop("position"), last["position"]["parent"]) == (None, last["keys"][-1])
     assert (first, last["keys"]) == (
         {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at}
-        | {"metadata": {"name": ["\\ud83d"]}, "former_users": []},
+        | {"metadata": {"name": ["\\ud83d"]}, "former_users": [], "is_foreign": False},
         keys[1:],
     )
     assert gateway.call("history/conversation", agent_id=chat.agent_id)

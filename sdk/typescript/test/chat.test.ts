@@ -26,6 +26,24 @@ describe("Chat", () => {
     expect(await chat.read()).toMatchObject({ messages: [], lastKey: "" });
   });
 
+  test("increments add up in order, and conflict only after a read", async () => {
+    const client = connect();
+    const [reader, counter] = [new Chat("ada", client).step(), new Chat("ben", client).step()];
+    await reader.get("stats", "mails");
+    counter.put("stats", "mails", 100);
+    for (const step of [reader, counter]) {
+      step.append([user("Hi")]);
+      step.increment("stats", "mails");
+      step.increment("stats", "mails", 10);
+    }
+    expect(() => counter.increment("stats", "mails", 0.5)).toThrow(InvalidRequestError);
+    await expect(counter.get("stats", "mails")).rejects.toThrow("only known after the commit");
+    await counter.commit();
+    await expect(reader.commit()).rejects.toThrow(ConflictError);
+    await client.transact((tx) => tx.increment("stats", "mails", -1));
+    expect(await client.get("stats", "mails")).toBe(110);
+  });
+
   test("a step is rejected if the chat was erased after it was read", async () => {
     const client = connect();
     await new Chat("ben", client).append([user("secret")]);

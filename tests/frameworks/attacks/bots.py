@@ -3,16 +3,20 @@
 import runpy
 import sqlite3
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
+from statehouse.integrations.chat.step import BaseStep
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from tests.frameworks.attacks.chats import Bot
-from tests.frameworks.attacks.scene import ROOT, definitions, printed
+from tests.frameworks.attacks.chats import SECRET, Bot
+from tests.frameworks.attacks.scene import ROOT, WAIT_S, definitions, printed
 
 
 def graph_for(bot):
@@ -73,6 +77,10 @@ class ChatLoop(Bot):
     refund_key = ("orders", "1043")
 
     def run_turn(self, user, thread, text):
+        self.run_loop(user, thread, text, {}, {})
+        return True
+
+    def run_loop(self, user, thread, text, names, other_replacements):
         def noted(messages):
             self.model_is_given(messages)
             return messages
@@ -83,12 +91,99 @@ class ChatLoop(Bot):
             '"u217"': repr(user),
             '"Please refund order 1043."': repr(text),
             "model(chat.messages())": "model(noted(chat.messages()))",
+            **other_replacements,
         }
         loop, _, _ = printed("docs/sdk/chat.md", "def refund(step", replacements).partition(
             "(reader,) ="
         )
-        exec(loop, {"client": self.scene.client, "noted": noted})
+        names |= {"client": self.scene.client, "noted": noted}
+        exec(loop, names)
+
+
+class PayingChatLoop(ChatLoop):
+    """The loop with the guide's tool that calls a bank."""
+
+    def __init__(self, scene, order="1043", bank=None):
+        super().__init__(scene)
+        self.order = order
+        self.bank = bank or Bank()
+
+    def run_turn(self, user, thread, text):
+        names = definitions("docs/sdk/chat.md", "def refund_and_pay", bank=self.bank)
+        replacements = {
+            "= refund(step": "= refund_and_pay(step",
+            '"1043", "amount': f'"{self.order}", "amount',
+        }
+        self.run_loop(user, thread, text, names, replacements)
         return True
+
+
+class Bank:
+    def __init__(self):
+        self.requests = []
+
+    def refund(self, order, _amount, idempotency_key):
+        self.requests.append((order, idempotency_key))
+
+
+def two_chats_pay_one_order(scene):
+    for moment in scene.each_commit():
+        bot = PayingChatLoop(scene)
+        assert moment.overlap(*(partial(bot.send, "Refund", thread=name) for name in "ab")) == (
+            True,
+            True,
+        )
+        assert (len(bot.bank.requests), len(bot.prompts)) == (1, 4)
+        assert scene.client.get("stats", "refunds") == 1
+
+
+def eight_customers_share_a_counter(scene):
+    bank, all_are_paying = Bank(), threading.Barrier(8, timeout=WAIT_S)
+
+    def refund(*arguments, **options):
+        Bank.refund(bank, *arguments, **options)
+        all_are_paying.wait()
+
+    bank.refund = refund
+    bots = [PayingChatLoop(scene, str(number), bank) for number in range(8)]
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda bot: bot.send("Refund", user=f"u{bot.order}"), bots))
+    # Each asks the model once for the tool call, and once for the answer.
+    assert [len(bot.prompts) for bot in bots] == [2] * 8
+    assert len(bank.requests) == scene.client.get("stats", "refunds") == 8
+
+
+def paying_chat_crashes(scene):
+    for moment in scene.each_commit():
+        bot = PayingChatLoop(scene)
+        with moment.crashing():
+            bot.send("Refund")
+        scene.expire_leases()
+        assert bot.send("Refund")
+        assert len(set(bot.bank.requests)) == scene.client.get("stats", "refunds") == 1
+
+
+def refunded_customer_is_deleted_and_asks_again(scene):
+    bot = PayingChatLoop(scene)
+    assert bot.send(f"I am {SECRET}")
+    guide = definitions("docs/sdk/chat.md", "def delete_account", client=scene.client)
+    guide["delete_account"]("ada", "account closed")
+    assert not scene.is_stored(SECRET)
+    assert bot.send("Refund")
+    assert "already refunded" in bot.prompts[-1]
+    assert len(bot.bank.requests) == scene.client.get("stats", "refunds") == 1
+
+
+def every_step_conflicts(scene):
+    bot, put, conflicts = ChatLoop(scene), BaseStep.put, []
+
+    def overtaken_put(step, agent_id, key, value):
+        conflicts.append(scene.client.delete(agent_id, key))
+        put(step, agent_id, key, value)
+
+    with patch.object(BaseStep, "put", overtaken_put):
+        assert not bot.send("Refund")
+    assert (len(bot.prompts), len(conflicts)) == (1, 3)
 
 
 class OwnIntegration(Bot):

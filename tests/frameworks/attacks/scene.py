@@ -33,9 +33,10 @@ class Scene:
         self.cleanup = ExitStack()
         monkeypatch.setenv("STATEHOUSE_URL", server.url)
         monkeypatch.chdir(directory)
-        self._start_again()
+        self.start_again()
 
-    def _start_again(self):
+    def start_again(self):
+        """Continue in a new namespace."""
         self.cleanup.close()
         namespace = uuid4().hex
         self.monkeypatch.setenv("STATEHOUSE_NAMESPACE", namespace)
@@ -50,7 +51,7 @@ class Scene:
             if not moment.was_reached:
                 assert number > 1, "the recipe made no commit"
                 return
-            self._start_again()
+            self.start_again()
 
     def expire_leases(self):
         """Do what the time does after a crash."""

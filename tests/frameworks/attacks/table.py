@@ -81,7 +81,14 @@ RECIPES = {
         otherwise=Exempt("an operator runs it by hand, for a thread that the inbox shows"),
     ),
     # Chats and sessions.
-    "chat_loop": row(bots.ChatLoop, stranger=ID_FROM_LOGIN),
+    "chat_loop": row(bots.ChatLoop, overlap=[bots.every_step_conflicts], stranger=ID_FROM_LOGIN),
+    "chat_payment": row(
+        overlap=[bots.two_chats_pay_one_order, bots.eight_customers_share_a_counter],
+        repeat=[partial(chats.repeated, bots.PayingChatLoop)],
+        crash=[bots.paying_chat_crashes],
+        forget=[bots.refunded_customer_is_deleted_and_asks_again],
+        stranger=ID_FROM_LOGIN,
+    ),
     "openai_step": row(sessions.OpenAIStep, stranger=ID_FROM_LOGIN),
     "own_integration": row(
         bots.OwnIntegration, stranger=Exempt("it is an adapter, whose caller chooses the id")
@@ -107,7 +114,19 @@ RECIPES = {
         repeat=[readme("refunds once after Regenerate, and in a second chat")],
         crash=[handler("after a failed request, and after a failed model")],
         forget=[handler("a late answer does not outlive its deletion")],
-        stranger=[readme("gives a hostile customer neither another's order nor another's chat")],
+        stranger=[
+            readme("gives a hostile customer neither another's order nor another's chat"),
+            readme("refuses the application's own agent as a chat, and a user with NUL"),
+        ],
+    ),
+    "typescript_payment": row(
+        overlap=[
+            readme("pays with one key if two turns for one order overlap"),
+            readme("pays each of eight customers who share the counter once"),
+        ],
+        repeat=[readme("pays with one key if its step was lost")],
+        crash=[readme("pays with one key if its step was lost")],
+        otherwise=Exempt("it adds two lines to the tool of typescript_turn"),
     ),
     # Erasure.
     "access_request": row(
@@ -173,6 +192,15 @@ RECIPES = {
     ),
     "wait_for_approval": row(
         repeat=[workers.waiter_restarts_after_the_reply], otherwise=Exempt("it only reads")
+    ),
+    "mailer": row(
+        overlap=[workers.two_mailers_overlap],
+        repeat=[workers.mailer_loses_its_cursor],
+        crash=[
+            workers.mailer_is_killed_at_each_commit,
+            workers.mailer_is_killed_before_and_after_each_call,
+        ],
+        otherwise=NO_CUSTOMER,
     ),
     "counter": row(crash=[workers.counter_crashes], otherwise=HAS_HELD),
     # Examples.

@@ -4,10 +4,11 @@ import sys
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from itertools import count
 
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
-from statehouse.errors import EffectUnknownError
+from statehouse.errors import CursorMovedError, EffectUnknownError, WatchTimeoutError
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 
@@ -193,6 +194,86 @@ def counter_crashes(scene):
         names["commit_ts"] = scene.client.put("scout", "step", 2)
         exec(code, names)
         assert scene.client.get("tally", "events") == 3
+
+
+ORDERS = ["placed", "paid", "first", "second"]
+
+
+def open_shop(client):
+    """Change one order twice, then two in one commit, and return the worker that mails them."""
+    for order in ORDERS[:2]:
+        client.put("shop", "order/1", order)
+    with client.begin_transaction() as tx:
+        tx.put("shop", "order/2", ORDERS[2])
+        tx.put("shop", "order/3", ORDERS[3])
+    client.delete("shop", "order/1")
+    run_mailer = definitions("docs/sdk/watches.md", "def run_mailer")["run_mailer"]
+
+    def run(send_mail):
+        with suppress(WatchTimeoutError):
+            run_mailer(client, send_mail, timeout=0)
+
+    return run
+
+
+class MailService:
+    """Notes every request. The worker dies just before or after one of them."""
+
+    def __init__(self, fatal_point=None):
+        self.requests, self._points, self._fatal_point = [], count(), fatal_point
+
+    def send(self, order, idempotency_key):
+        self._pass_point()
+        self.requests.append((idempotency_key, order))
+        self._pass_point()
+
+    def _pass_point(self):
+        if next(self._points) == self._fatal_point:
+            raise SystemExit  # Unlike an exception of the action, this is not recorded.
+
+    def assert_each_order_has_one_key(self, repeats_max):
+        assert list(dict(self.requests).values()) == ORDERS
+        assert len(set(self.requests)) == len(ORDERS) >= len(self.requests) - repeats_max
+
+
+def mailer_is_killed_at_each_commit(scene):
+    for moment in scene.each_commit():
+        run, service = open_shop(scene.client), MailService()
+        with moment.crashing():
+            run(service.send)
+        scene.expire_leases()
+        run(service.send)
+        service.assert_each_order_has_one_key(repeats_max=1)
+
+
+def mailer_is_killed_before_and_after_each_call(scene):
+    for point in range(2 * len(ORDERS)):
+        scene.start_again()
+        run, service = open_shop(scene.client), MailService(point)
+        with pytest.raises(SystemExit):
+            run(service.send)
+        run(service.send)
+        service.assert_each_order_has_one_key(repeats_max=point % 2)
+
+
+def two_mailers_overlap(scene):
+    def run_until_replaced():
+        with suppress(CursorMovedError):
+            run(service.send)
+
+    for moment in scene.each_commit():
+        run, service = open_shop(scene.client), MailService()
+        moment.overlap(run_until_replaced, run_until_replaced)
+        run(service.send)
+        service.assert_each_order_has_one_key(repeats_max=0)
+
+
+def mailer_loses_its_cursor(scene):
+    run, service = open_shop(scene.client), MailService()
+    run(service.send)
+    scene.client.cursors.delete("mailer")
+    run(service.send)
+    service.assert_each_order_has_one_key(repeats_max=0)
 
 
 def access_request_after_a_post_to_the_bank(scene):
