@@ -14,7 +14,13 @@ from statehouse.forgetting._customer import erasing
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import AsyncStatehouse, Statehouse, ThreadDeletedError, UnavailableError
+from statehouse import (
+    AsyncStatehouse,
+    InvalidRequestError,
+    Statehouse,
+    ThreadDeletedError,
+    UnavailableError,
+)
 from tests.frameworks.forget_support import EMAIL, history_of, recipe
 
 MALLORY = {"metadata": {"user_id": "mallory"}, "reason": "request"}
@@ -265,7 +271,8 @@ def test_keep_names_an_agent_and_a_narrower_decision_wins(client):
             step.put(agent_id, key, "refunded")
     StatehouseStore(client).put(("refunded", "mallory"), "4", {"amount": 5})
     # Only keeping can be decided for a whole agent, which may have other customers' keys.
-    assert len(forget(client, **MALLORY, erase=["orders"], dry_run=True).proposed) == 4
+    with pytest.raises(InvalidRequestError, match="orders is not proposed"):
+        forget(client, **MALLORY, erase=["orders"])
 
     report = incomplete(client, keep=["orders", "refunded"], erase=["orders/2"])
     assert names(report.kept) == ["orders/1", "refunded/mallory/4"]
