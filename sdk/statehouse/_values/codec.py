@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from statehouse._values import converter, embedding
-from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
+from statehouse.errors import InvalidRequestError, InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import (
     ATTACHMENT_BYTES_MAX,
     INTEGER_DIGITS_MAX,
@@ -343,3 +343,9 @@ def _holds_surrogate(node: _Node) -> bool:
     except UnicodeEncodeError:
         return True
     return False
+
+
+def check_amount(amount: object) -> None:
+    """Raise InvalidRequestError unless a counter can be incremented by this."""
+    if isinstance(amount, bool) or not isinstance(amount, int) or not -(2**63) <= amount < 2**63:
+        raise InvalidRequestError(f"amount must be a signed 64-bit integer, got {amount!r:.60}")
