@@ -106,13 +106,13 @@ def _no_call_notice(client: Statehouse, agent: str, step: Step) -> str:
 
 
 def _print_calls(settings: Settings, calls: Sequence[RecordedCall]) -> None:
-    requests = [call.request() for call in calls]
     if settings.json:
-        output.json_document(requests)
+        output.json_document([call.to_dict() for call in calls])
         return
-    for number, request in enumerate(requests, 1):
-        output.line(f"===== call {number} of {len(requests)}: {one_line(request.node)}")
-        output.line("\n".join(request.lines()))
+    lines = []
+    for number, call in enumerate(calls, 1):
+        lines += [f"===== call {number} of {len(calls)}: {one_line(call.node)}", *call.lines()]
+    output.line("\n".join(lines))
 
 
 class ThreadRequests:

@@ -60,7 +60,7 @@ def read_panel(
 
 
 async def show(context: RequestContext) -> Response:
-    """Return one request of a step, as text or as JSON. Its calls are numbered from 1."""
+    """Return one request of a step and its reply, as text or JSON. Calls are numbered from 1."""
     view = await context.view()
     step = Step(context.text("step"), view.point(context.number("at")))
     number, as_json = context.number("call") or 1, bool(context.text("json"))
@@ -73,10 +73,10 @@ def _request_text(client: Statehouse, agent_id: str, step: Step, number: int, as
     record = read_step_record(client, agent_id, step)
     if not 1 <= number <= len(record.calls):
         raise NotFoundError(request_summary.missing_notice(record, thread_has_records=True))
+    call = record.calls[number - 1]
     try:
-        request = record.calls[number - 1].request()
+        if as_json:
+            return json.dumps(call.to_dict(), indent=2, ensure_ascii=False)
+        return "\n".join(call.lines())
     except LostValueError as error:
         raise NotFoundError(str(error)) from None
-    if as_json:
-        return json.dumps(request.to_dict(), indent=2, ensure_ascii=False)
-    return "\n".join(request.lines())

@@ -40,6 +40,7 @@ _EXAMPLES_SHOWN: Final = 4
 _ALL_EXAMPLES_SHOWN: Final = 30
 _SETTINGS_SHOWN: Final = 4
 _WIDTH: Final = 120
+_REPLY_WIDTH: Final = 1000
 _CONTEXT_CHARS: Final = 30
 
 
@@ -75,6 +76,7 @@ class CallSummary:
         differences: How it differs from the thread, with a few examples of each kind.
         all_differences: The same with all examples that were stored.
         comparisons: With the node's previous call, and with its last call of an earlier run.
+        reply: The start of its reply and why that ended, if one was recorded.
     """
 
     node: str
@@ -83,6 +85,7 @@ class CallSummary:
     differences: tuple[Line, ...] = ()
     all_differences: tuple[Line, ...] = ()
     comparisons: tuple[Comparison, ...] = ()
+    reply: tuple[Line, ...] = ()
 
 
 def has_answer(step: Step) -> bool:
@@ -133,7 +136,15 @@ def summary_of(call: RecordedCall, removals: Removals) -> CallSummary:
         differences=tuple(_differences(call, request, removals, is_full=False)),
         all_differences=tuple(_differences(call, request, removals, is_full=True)),
         comparisons=_comparisons(call, request),
+        reply=tuple(_reply_lines(call)),
     )
+
+
+def _reply_lines(call: RecordedCall) -> Iterator[Line]:
+    for reply in call.replies():
+        yield Line("reply", _shortened("\n".join(reply.lines()), _REPLY_WIDTH))
+        if reply.stop_reason:
+            yield Line("stop reason", _shortened(reply.stop_reason, _WIDTH))
 
 
 # -- Differences from the thread

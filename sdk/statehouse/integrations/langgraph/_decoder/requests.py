@@ -1,4 +1,4 @@
-"""Reads what a step gave to its models, and the traceback of a failed step."""
+"""Reads what a step gave to its models, what they replied, and the traceback of a failed step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_text, plain
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations.clients import for_both_clients
-from statehouse.conversations.model import Conversation, Placeholder, Step
+from statehouse.conversations.model import Conversation, Message, Placeholder, Step
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
@@ -21,7 +21,10 @@ from statehouse.integrations.langgraph._format.layout import REQUESTS, unpack_re
 from statehouse.integrations.langgraph._format.requests import (
     DIFFERENCE_KINDS,
     REBUILT_CHARS_MAX,
+    REPLY,
+    REPLY_BLOCK,
     STEP,
+    STOP_REASON,
     WHOLE_CHAT,
     WITHHELD,
     Calls,
@@ -87,10 +90,39 @@ class ModelRequest(Model):
         for message in map(message_of, self.messages):
             author = [message.role, message.name, "(error)" if message.is_error else ""]
             lines += ["", f"[{' '.join(filter(None, author))}]"]
-            lines += [f"reasoning: {line}" for line in message.reasoning.splitlines()]
-            lines += message.text.splitlines()
-            lines += [f"calls {call}" for call in message.tool_calls]
+            lines += _content_lines(message)
         return lines
+
+
+def _content_lines(message: Message) -> list[str]:
+    lines = [f"reasoning: {line}" for line in message.reasoning.splitlines()]
+    lines += message.text.splitlines()
+    return lines + [f"calls {call}" for call in message.tool_calls]
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """What a model replied. A call that asks for several choices has one for each.
+
+    Attributes:
+        fields: The message, in the form of `ModelRequest.messages`, with its `STOP_REASON`.
+        message: The same, decoded. Its tool calls include the invalid ones.
+    """
+
+    fields: dict[str, Any]
+    message: Message
+
+    @property
+    def stop_reason(self) -> str:
+        """Why it ended, such as `length`, or "" if the model's class does not say."""
+        return as_text(self.fields.get(STOP_REASON))
+
+    def lines(self) -> list[str]:
+        """Return the reply as text."""
+        valid = message_of(self.fields | {"invalid_tool_calls": []})
+        invalid_calls = self.message.tool_calls[len(valid.tool_calls) :]
+        lines = _content_lines(valid) + [f"invalid call: {call}" for call in invalid_calls]
+        return lines or ["(empty)"]
 
 
 def tool_name(tool: Mapping[str, Any]) -> str:
@@ -112,7 +144,7 @@ class RecordedCall:
 
     Attributes:
         node: Where it was made.
-        parts: Its request, and examples of that request's differences from the thread.
+        parts: Its request, examples of that request's differences from the thread, and its reply.
         problem: Why it cannot be read, or "".
         differences: How many messages differ from the thread, by `DifferenceKind`, and perhaps
             `WHOLE_CHAT`. None if the state had no messages.
@@ -139,6 +171,26 @@ class RecordedCall:
             return _request_of(self.node, self.parts)
         except MALFORMED_ERRORS:
             raise LostValueError(f"the request cannot be read: {_REASONS['malformed']}") from None
+
+    def replies(self) -> list[Reply]:
+        """Decode the reply. Empty if there is none that can be read, as in a record of 0.13.0."""
+        try:
+            choices = _messages_of(self.parts, REPLY, REPLY_BLOCK)
+            return [Reply(fields, message_of(fields)) for fields in choices]
+        except MALFORMED_ERRORS:
+            return []
+
+    def lines(self) -> list[str]:
+        """Return the request and then the reply as text. Raises the error of `request`."""
+        lines, replies = self.request().lines(), self.replies()
+        for reply in replies:
+            reason = f", stop reason: {reply.stop_reason}" if reply.stop_reason else ""
+            lines += ["", f"[reply{reason}]", *reply.lines()]
+        return lines if replies else [*lines, "", "[no reply was recorded]"]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the same as JSON-compatible data."""
+        return self.request().to_dict() | {"replies": [reply.fields for reply in self.replies()]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,19 +527,22 @@ def _differences(stored: Mapping[str, Any]) -> dict[str, int] | None:
     return {kind: int(counts[kind]) for kind in (*DIFFERENCE_KINDS, WHOLE_CHAT) if kind in counts}
 
 
-def _request_of(node: str, parts: Sequence[Part]) -> ModelRequest:
+def _messages_of(parts: Sequence[Part], message_kind: str, block_kind: str) -> list[dict[str, Any]]:
     if size_of(parts) > REBUILT_CHARS_MAX:
         raise ValueError("too much text")
-    tools: list[dict[str, Any]] = []
     messages: list[dict[str, Any]] = []
     for kind, head, text in parts:
-        if kind == "tool":
-            tools.append(dict(_parse(head)))
-        elif kind == "message":
+        if kind == message_kind:
             messages.append({"content": text} | _parse(head))
-        elif kind == "block":
+        elif kind == block_kind:
             block = _parse(head)
             messages[-1]["content"].append(block | {"text": text} if text else block)
+    return messages
+
+
+def _request_of(node: str, parts: Sequence[Part]) -> ModelRequest:
+    messages = _messages_of(parts, "message", "block")
+    tools = [dict(_parse(part.head)) for part in parts if part.kind == "tool"]
     first = _parse(parts[0].head)
     settings = {name: value for name, value in first["settings"].items() if value != WITHHELD}
     withheld = tuple(name for name in first["settings"] if name not in settings)

@@ -17,6 +17,9 @@ A stored call lists its parts as *edits*, each in one of three forms:
 Each item of `lines` is either `[start, count]`, for consecutive lines of that earlier text, or new
 text. So a prompt that differs from the last one in the time of day costs one line.
 
+A call's last parts are the model's reply. They have kinds of their own, which readers of 0.13.0
+skip. The node's next request usually repeats the reply, and makes a long text from those lines.
+
 A new chain begins when the last one has outgrown its largest request. So storage grows linearly,
 and reading a request costs a small multiple of its size. The random suffixes keep concurrent
 workers apart. A record refers to a call by a random id, so it can lose what it builds on, but is
@@ -42,6 +45,12 @@ differences, it says how many of those `not sent` they are. It is also the head 
 STEP: Final = "step"
 """In a record's header: the id of the task or the checkpoint whose commit has the record."""
 
+REPLY: Final = "reply"
+REPLY_BLOCK: Final = "reply block"
+"""The kinds of a reply's parts, which are otherwise like a `message` and a `block`."""
+STOP_REASON: Final = "stop_reason"
+"""In the head of a reply: why it ended, in the provider's words, or the type of an error."""
+
 WITHHELD: Final = "<withheld>"
 """Stands for the value of a setting that may be a credential."""
 
@@ -63,10 +72,10 @@ REBUILT_CHARS_MAX: Final = 256 << 20
 
 
 class Part(NamedTuple):
-    """One piece of a request, or an example of how the request differs from its thread.
+    """One piece of a request or a reply, or an example of how the request differs from its thread.
 
     Attributes:
-        kind: `settings`, `tool`, `message`, `block`, or a `DifferenceKind`.
+        kind: `settings`, `tool`, `message`, `block`, `REPLY`, `REPLY_BLOCK`, or a `DifferenceKind`.
         head: All except the text, as JSON. For `added`, it is the message's position in the
             request, and for `changed`, what the thread has. For `not sent`, see `WHOLE_CHAT`.
         text: The text of a message or a block, or the start of a message that differs.

@@ -1,21 +1,29 @@
 """Notices each call of a chat model through LangChain's callback, and hands it to its run."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final
+from uuid import UUID
+from weakref import WeakValueDictionary
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import BaseMessage
+from langchain_core.outputs import LLMResult
 from langchain_core.tracers.context import register_configure_hook
 
+from statehouse.integrations.langgraph._format.requests import Part
 from statehouse.integrations.langgraph._runtime import context, runs
 from statehouse.integrations.langgraph._runtime.fences import run_of
 from statehouse.integrations.langgraph._runtime.pending_calls import ModelCall, PendingCalls
 from statehouse.integrations.langgraph._runtime.recorded_reads import stored_task
 from statehouse.integrations.langgraph._runtime.request_comparison import compare, thread_of
-from statehouse.integrations.langgraph._runtime.request_parts import request_parts
+from statehouse.integrations.langgraph._runtime.request_parts import (
+    failed_reply_parts,
+    reply_parts,
+    request_parts,
+)
 
 _PUSHED: Final = "__pregel_push"
 """In the path of a task that a `Send` or a `@task` started, and not an edge."""
@@ -25,8 +33,12 @@ class _Handler(BaseCallbackHandler):
     """Ignores the calls of runs whose saver does not record."""
 
     run_inline = True
-    ignore_llm = ignore_chain = ignore_agent = ignore_retriever = True
+    ignore_chain = ignore_agent = ignore_retriever = True
     ignore_retry = ignore_custom_event = True
+
+    def __init__(self) -> None:
+        self._awaiting_reply = WeakValueDictionary[UUID, PendingCalls]()
+        """What holds each running call. It is weak, as LangChain does not report every end."""
 
     def on_chat_model_start(
         self, serialized: dict[str, Any], messages: list[list[BaseMessage]], **given: Any
@@ -38,7 +50,7 @@ class _Handler(BaseCallbackHandler):
         metadata = given.get("metadata") or {}
         parameters = given.get("invocation_params") or {}
         for request in messages:
-            call = ModelCall(stored_task(task), _node_name(innermost, metadata))
+            call = ModelCall(stored_task(task), _node_name(innermost, metadata), given["run_id"])
             try:
                 parts = request_parts(serialized or {}, parameters, metadata, request)
                 thread, outer_thread = _threads_of(innermost)
@@ -51,6 +63,24 @@ class _Handler(BaseCallbackHandler):
             except Exception as error:  # A message can hold any object.
                 warn_of_dropped_record(type(error).__name__)
             pending.add(call)
+            self._awaiting_reply[call.run_id] = pending
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
+        self._end_call(run_id, lambda: reply_parts(response))
+
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **given: Any) -> None:
+        response = given.get("response")
+        self._end_call(run_id, lambda: failed_reply_parts(response, error) if response else [])
+
+    def _end_call(self, run_id: UUID, reply: Callable[[], list[Part]]) -> None:
+        """Copy a reply at once, because the application may go on to edit the message."""
+        pending = self._awaiting_reply.pop(run_id, None)
+        if pending is None:
+            return
+        try:
+            pending.add_reply(run_id, reply())
+        except Exception as error:  # A message can hold any object.
+            warn_of_dropped_record(type(error).__name__)
 
 
 def _recording_task(innermost: context.GraphTask) -> tuple[context.GraphTask, PendingCalls] | None:
@@ -99,8 +129,8 @@ def _node_name(task: context.GraphTask, metadata: Mapping[str, Any]) -> str:
 def warn_of_dropped_record(cause: str) -> None:
     """Log, once for each cause, that a run went on without a record."""
     logging.getLogger("statehouse").warning(
-        "a request to a model, or a traceback, was not recorded (%s). The run is not affected."
-        " This is logged once",
+        "a model's request or reply, or a traceback, was not recorded (%s). The run is not"
+        " affected. This is logged once",
         cause,
     )
 

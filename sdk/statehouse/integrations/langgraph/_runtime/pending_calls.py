@@ -8,6 +8,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
+from uuid import UUID
 
 from statehouse.integrations.langgraph._format.requests import Caller, CallLocation, Part, size_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Task
@@ -23,16 +24,20 @@ class ModelCall:
     Attributes:
         task: The task whose step has the call.
         node: Where it was made, such as `model`, or `tools > model` in a subgraph.
+        run_id: LangChain's id for the call.
         parts: The request, followed by examples of its differences from the thread. Empty if the
             request cannot be recorded.
         differences: How many messages differ from the thread, by `DifferenceKind`. None if the
             state had no messages.
+        reply: The parts of its reply. Empty if there is none yet, or it cannot be recorded.
     """
 
     task: Task
     node: str
+    run_id: UUID
     parts: list[Part] = field(default_factory=list)
     differences: Mapping[str, int] | None = None
+    reply: list[Part] = field(default_factory=list)
 
 
 class PendingCalls:
@@ -55,13 +60,24 @@ class PendingCalls:
     def add(self, call: ModelCall) -> None:
         """Hold a call. If too much is held, it loses its request."""
         with self._lock:
-            size_chars = size_of(part for part in call.parts if part not in self._parts)
-            if self._size_chars + size_chars > _HELD_CHARS_MAX:
-                call.parts = []
-            else:
-                self._size_chars += size_chars
-                call.parts = [self._parts.setdefault(part, part) for part in call.parts]
+            call.parts = self._hold(call.parts)
             self._calls.append(call)
+
+    def add_reply(self, run_id: UUID, parts: Sequence[Part]) -> None:
+        """Give a call its reply, unless the call was committed already or too much is held."""
+        with self._lock:
+            for call in reversed(self._calls):
+                if call.run_id == run_id:
+                    call.reply = self._hold(parts)
+                    return
+
+    def _hold(self, parts: Sequence[Part]) -> list[Part]:
+        """Return the held copies of some parts, or none if they do not fit. It needs the lock."""
+        size_chars = size_of(part for part in parts if part not in self._parts)
+        if self._size_chars + size_chars > _HELD_CHARS_MAX:
+            return []
+        self._size_chars += size_chars
+        return [self._parts.setdefault(part, part) for part in parts]
 
     def of_task(self, ns: str, task_id: str) -> list[ModelCall]:
         """Return the calls of a task in graph `ns`, and any that its subgraphs have left.

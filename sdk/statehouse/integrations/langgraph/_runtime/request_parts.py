@@ -1,4 +1,4 @@
-"""Turns the arguments of a call of a chat model into the parts that are stored.
+"""Turns the arguments and the reply of a call of a chat model into the parts that are stored.
 
 A setting can hold a credential under any name, even inside a URL. So its value is stored only if
 its name is on a list, and otherwise only the name is.
@@ -8,12 +8,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
-from langchain_core.messages import BaseMessage
+from langchain_core.messages import AIMessage, BaseMessage
+from langchain_core.outputs import ChatGeneration, LLMResult
 from langchain_core.tools import BaseTool
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from pydantic import BaseModel
 
-from statehouse.integrations.langgraph._format.requests import WITHHELD, Part
+from statehouse.integrations.langgraph._format.requests import (
+    REPLY,
+    REPLY_BLOCK,
+    STOP_REASON,
+    WITHHELD,
+    Part,
+)
 
 _SAFE_SETTINGS: Final = frozenset(
     # Sampling.
@@ -68,6 +75,9 @@ _MESSAGE_FIELDS: Final = (
 """Not `artifact`, which no model sees."""
 _ORIGIN_FIELDS: Final = ("id", "model_provider", "output_version")
 """In `response_metadata`: these decide how a model's class translates an earlier response."""
+_REPLY_FIELDS: Final = ("tool_calls", "invalid_tool_calls", "additional_kwargs")
+_STOP_REASON_FIELDS: Final = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
+"""As OpenAI and Google, Anthropic, Bedrock, Ollama, and OpenAI's Responses API name it."""
 
 
 def request_parts(
@@ -87,6 +97,54 @@ def request_parts(
     for message in messages:
         parts += _message_parts(message)
     return parts
+
+
+def reply_parts(response: LLMResult) -> list[Part]:
+    """Return a reply's parts, given the argument of `on_llm_end`. It may have several choices."""
+    parts: list[Part] = []
+    for choice in _choices(response):
+        metadata = choice.message.response_metadata | (choice.generation_info or {})
+        parts += _choice_parts(choice.message, _stop_reason(metadata))
+    return parts
+
+
+def failed_reply_parts(response: LLMResult, error: BaseException) -> list[Part]:
+    """Return what a model had replied before its call failed, given those of `on_llm_error`.
+
+    LangChain reports the start of a stream, and the provider's HTTP response. The headers and the
+    message of an error can quote a credential, so neither is stored.
+    """
+    for choice in _choices(response):
+        message = choice.message
+        if message.content or any(vars(message).get(name) for name in _REPLY_FIELDS):
+            return list(_choice_parts(message, f"interrupted by {type(error).__name__}"))
+        # OpenAI's client validates structured output itself, so that a bad reply fails the call.
+        match message.response_metadata.get("body"):
+            case {"choices": [{"message": {"content": str(text)}} as first, *_]}:
+                return list(_choice_parts(AIMessage(text), _stop_reason(first)))
+            case {"output": [*_, {"content": [{"text": str(text)}]}]} as body:
+                return list(_choice_parts(AIMessage(text), _stop_reason(body)))
+    return []
+
+
+def _choices(response: LLMResult) -> list[ChatGeneration]:
+    generations = (item for items in response.generations for item in items)
+    return [item for item in generations if isinstance(item, ChatGeneration)]
+
+
+def _stop_reason(metadata: Mapping[str, Any]) -> str:
+    match metadata.get("incomplete_details"):
+        case {"reason": str(reason)}:  # The Responses API's status is then only "incomplete".
+            return reason
+    reasons = (metadata.get(name) for name in _STOP_REASON_FIELDS)
+    return next((reason for reason in reasons if reason and isinstance(reason, str)), "")
+
+
+def _choice_parts(message: BaseMessage, stop_reason: str) -> Iterator[Part]:
+    fields = vars(message)
+    head = {"type": "ai", STOP_REASON: stop_reason}
+    head.update((name, fields[name]) for name in _REPLY_FIELDS if fields.get(name))
+    return _content_parts(head, message.content, REPLY, REPLY_BLOCK)
 
 
 def _settings(serialized: Mapping[str, Any], parameters: Mapping[str, Any]) -> dict[str, Any]:
@@ -126,8 +184,7 @@ def _tool(tool: Any) -> Any:
 
 
 def _message_parts(message: BaseMessage) -> Iterator[Part]:
-    """Yield a message, and then each of its blocks. One of those often changes alone."""
-    fields, content = vars(message), message.content
+    fields = vars(message)
     # A streamed answer has the type `AIMessageChunk`.
     head = {"type": message.type.removesuffix("MessageChunk").lower()}
     head.update((name, fields[name]) for name in _MESSAGE_FIELDS if fields.get(name))
@@ -136,15 +193,22 @@ def _message_parts(message: BaseMessage) -> Iterator[Part]:
     response = message.response_metadata
     origin = {name: response[name] for name in _ORIGIN_FIELDS if name in response}
     extras = {"response_metadata": origin} if origin else {}
+    return _content_parts(head | extras, message.content, "message", "block")
+
+
+def _content_parts(
+    head: Mapping[str, Any], content: str | Sequence[Any], kind: str, block_kind: str
+) -> Iterator[Part]:
+    """Yield a message, and then each of its blocks. One of those often changes alone."""
     if isinstance(content, str):
-        yield Part("message", _to_json(head | extras), content)
+        yield Part(kind, _to_json(head), content)
         return
-    yield Part("message", _to_json({**head, **extras, "content": []}))
+    yield Part(kind, _to_json({**head, "content": []}))
     for block in content:
         if isinstance(block, dict) and isinstance(block.get("text"), str):
-            yield Part("block", _to_json(block | {"text": ""}), block["text"])
+            yield Part(block_kind, _to_json(block | {"text": ""}), block["text"])
         else:
-            yield Part("block", _to_json(block))
+            yield Part(block_kind, _to_json(block))
 
 
 def _type_name(value: Any) -> str:

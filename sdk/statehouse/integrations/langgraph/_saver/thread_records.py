@@ -227,10 +227,11 @@ class ThreadRecords:
             encoded.append(stored)
             if caller.position:
                 stored["position"] = caller.position
-            is_too_large = chain.size_chars + chain.new_chars(call.parts) > size_chars_max
-            if is_too_large or not call.parts:
+            room_chars = size_chars_max - chain.size_chars - chain.new_chars(call.parts)
+            if room_chars < 0 or not call.parts:
                 continue  # A call without `edits` tells readers that its request is missing.
-            stored["edits"] = chain.edits(call.node, call.parts)
+            reply = call.reply if chain.new_chars(call.reply) <= room_chars else []
+            stored["edits"] = chain.edits(call.node, [*call.parts, *reply])
             if call.differences is not None:
                 stored["differences"] = call.differences
             previous = latest.get(caller)

@@ -26,6 +26,7 @@ from statehouse.integrations.langgraph._decoder.requests import (
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._words.matching import (
     INTERRUPT_ANSWER,
+    REPLY_REASONING,
     USER_MESSAGE,
     Matcher,
     unreadable_parts,
@@ -82,7 +83,8 @@ async def follow_words(
 ) -> FollowedWords:
     """Follow words through a LangGraph thread, up to a point.
 
-    The calls are those from the input that led to the last answer, or to the step `step_id`.
+    The calls are those from the input that led to the last answer, or to the step `step_id`, and
+    those of any earlier step that lost the words.
 
     Raises:
         InvalidRequestError: The text has no words or too many, or the thread is not LangGraph's.
@@ -99,9 +101,12 @@ async def follow_words(
     for position, step in enumerate(thread.steps):
         progress(f"searching step {position + 1:,} of {len(thread.steps):,}")
         findings += await state.reads_of(step)
+        changes = await state.changes_of(step)
         if position >= thread.turn_start:
             findings += await calls.calls_of(step)
-        findings += await state.changes_of(step)
+        elif any(change.kind in LOSSES for change in changes) and not matcher.in_step(step):
+            findings += await calls.calls_of_earlier(step)
+        findings += changes
         if step is thread.end:
             findings.append(Finding(thread.end_kind, step, node_of(step), _start_of_result(step)))
     if not any(finding.kind == "first seen" for finding in findings):
@@ -122,7 +127,7 @@ async def follow_words(
 
 
 class _CallFollower:
-    """Searches the requests of steps, which it must be given in order.
+    """Searches the requests and replies of steps, which it must be given in order.
 
     Attributes:
         recorded_steps: The steps so far that have recorded calls.
@@ -152,11 +157,28 @@ class _CallFollower:
         had_record = record.problem and step.commit_ts in self._commits
         if not record.calls and (had_record or self._has_new_answer(step)):
             findings.append(self._new_call(step, node_of(step)))
-        if any(finding.given == "yes" for finding in findings):
-            had_words, result = await self._in_result(step)
-            for index, finding in enumerate(findings):
-                if finding.given == "yes":
-                    findings[index] = replace(finding, result_had_words=had_words, result=result)
+        return await self._with_result(step, findings)
+
+    async def calls_of_earlier(self, step: Step) -> list[Finding]:
+        """Return a finding for each recorded call of a step of an earlier turn."""
+        record = await self._records.of(step)
+        return await self._with_result(step, [self._search(step, call) for call in record.calls])
+
+    async def _with_result(self, step: Step, calls: list[Finding]) -> list[Finding]:
+        """Add what became of the words to each of a step's calls that had them."""
+        if not any(call.call_had_words for call in calls):
+            return calls
+        had_words, result = await self._in_result(step)
+        last_given = max((call.number for call in calls if call.given == "yes"), default=0)
+        findings = []
+        for call in calls:
+            with_result = replace(
+                call,
+                result_had_words=had_words,
+                result=result,
+                is_given_later=call.number < last_given,
+            )
+            findings.append(with_result if call.call_had_words else call)
         return findings
 
     def _new_call(self, step: Step, node: str) -> Finding:
@@ -170,7 +192,21 @@ class _CallFollower:
         except LostValueError as error:
             self.problems[str(error)] += 1
             return finding
-        return replace(finding, given="yes" if passage else "no", passage=passage)
+        finding = replace(finding, given="yes" if passage else "no", passage=passage)
+        replies = call.replies()
+        if not replies:
+            return finding
+        in_reply = self._matcher.in_replies(replies)
+        return replace(
+            finding,
+            # A model that only thought of the words has left them out.
+            reply_had_words=in_reply is not None and in_reply.place != REPLY_REASONING,
+            reply=in_reply,
+            is_reply_empty=not any(
+                reply.message.text.strip() or reply.message.tool_calls for reply in replies
+            ),
+            stop_reason=replies[0].stop_reason,
+        )
 
     def _has_new_answer(self, step: Step) -> bool:
         """Return whether a step wrote an assistant's message that no recorded call accounts for.
@@ -216,9 +252,19 @@ def _with_early_calls_marked(findings: list[Finding], steps: Sequence[Step]) -> 
         for task in parallel_tasks(steps, first.step):
             early += _before_the_words(_findings_within(task, findings))
     too_early = {id(finding) for finding in early if finding.given == "no"}
+    too_early -= {id(finding) for finding in _after_first_reply(findings, steps)}
     return tuple(
         replace(item, is_too_early=True) if id(item) in too_early else item for item in findings
     )
+
+
+def _after_first_reply(findings: Sequence[Finding], steps: Sequence[Step]) -> list[Finding]:
+    """Return the findings after the first reply that had the words, except in parallel tasks."""
+    for index, finding in enumerate(findings):
+        if finding.reply_had_words:
+            parallel = {id(step) for step in steps_by_end(parallel_tasks(steps, finding.step))}
+            return [later for later in findings[index + 1 :] if id(later.step) not in parallel]
+    return []
 
 
 def _before_the_words(findings: Sequence[Finding]) -> list[Finding]:

@@ -14,13 +14,14 @@ from statehouse.conversations._threads.text_search import (
     text_of_value,
 )
 from statehouse.conversations.model import Message, Placeholder, Step
-from statehouse.integrations.langgraph._decoder.requests import RecordedCall, tool_name
+from statehouse.integrations.langgraph._decoder.requests import RecordedCall, Reply, tool_name
 from statehouse.integrations.langgraph._decoder.serialization import message_of
 from statehouse.integrations.langgraph._format.requests import Part
 from statehouse.integrations.langgraph._words.model import Passage
 
 INTERRUPT_ANSWER: Final = "answer to an interrupt"
 USER_MESSAGE: Final = "user message"
+REPLY_REASONING: Final = "model's reasoning"
 
 _ENCODING_FIELDS: Final = frozenset(
     {"id", "tool_use_id", "call_id", "type", "index", "signature", "base64", "image_url"}
@@ -123,6 +124,14 @@ class Matcher:
                 self._pieces[piece] = self._in_piece(settings, piece)
             passages.append(self._pieces[piece])
         return best_of(passages)
+
+    def in_replies(self, replies: Sequence[Reply]) -> Passage | None:
+        """Search the text and the tool calls of a call's replies, and else their reasoning."""
+        messages = [reply.message for reply in replies]
+        texts = [text_of_message(replace(message, reasoning="")) for message in messages]
+        return best_of(self.in_text("model's reply", text) for text in texts) or best_of(
+            self.in_text(REPLY_REASONING, message.reasoning) for message in messages
+        )
 
     def _in_piece(self, settings: Part, piece: tuple[Part, ...]) -> Passage | None:
         """Search one tool, one message or the settings, by decoding a request with only that."""

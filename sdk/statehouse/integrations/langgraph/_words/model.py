@@ -94,8 +94,14 @@ class Finding:
         still_in: After a removal, the other parts of the state that are known to have the words.
         number: A call's position among the listed ones, from 1.
         given: Whether a call's request had the words.
-        result_had_words: If it did, whether the result of its step had them. None if unknown.
+        reply_had_words: Whether its reply's text or tool calls had them. None if none is recorded.
+        reply: Where the reply had them, or else where its reasoning did.
+        is_reply_empty: Whether the reply had neither text nor tool calls.
+        stop_reason: Why the reply ended, if that is known.
+        result_had_words: If the request or the reply had them, whether the result of its step did.
+            None if unknown.
         result: Where that result had them.
+        is_given_later: Whether a later call of the same step was given them.
         is_too_early: If a request did not have them, whether they had not come up by then.
         dropped_by: If they were `overwritten`, the write that did it, unless that is too far back.
     """
@@ -107,10 +113,20 @@ class Finding:
     still_in: tuple[str, ...] = ()
     number: int = 0
     given: Given | None = None
+    reply_had_words: bool | None = None
+    reply: Passage | None = None
+    is_reply_empty: bool = False
+    stop_reason: str = ""
     result_had_words: bool | None = None
     result: Passage | None = None
+    is_given_later: bool = False
     is_too_early: bool = False
     dropped_by: MemoryWrite | None = None
+
+    @property
+    def call_had_words(self) -> bool:
+        """Whether it is a call whose request or reply had the words."""
+        return self.given == "yes" or self.reply is not None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that apply to its kind, as JSON-compatible data."""
@@ -129,6 +145,9 @@ class Finding:
             fields["number"] = self.number
             fields["given"] = self.given
             fields["is_too_early"] = self.is_too_early
+            fields["reply_had_words"] = self.reply_had_words
+            fields["reply"] = self.reply.to_dict() if self.reply else None
+            fields["stop_reason"] = self.stop_reason
             fields["result_had_words"] = self.result_had_words
             fields["result"] = self.result.to_dict() if self.result else None
         return fields

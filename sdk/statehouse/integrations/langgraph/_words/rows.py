@@ -13,6 +13,10 @@ SCATTERED: Final = 'the other words are elsewhere in this text; put a "phrase" i
 
 _CALL_LABELS: Final = {"yes": "given", "no": "not given", "not recorded": "not recorded"}
 _PLACES_NAMED: Final = 3
+_USUAL_STOP_REASONS: Final = frozenset(
+    {"", "stop", "end_turn", "complete", "completed", "tool_calls", "tool_use"}
+)
+"""These say that the model had finished. Any other, such as `length`, may explain a loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +84,7 @@ def _likeness(finding: Finding) -> Hashable:
     # Only losses differ by their place: each turn may see the words in a new version of a memory.
     place = finding.passage.place if finding.passage and finding.kind in LOSSES else ""
     verdict = finding.given, finding.result_had_words, finding.is_too_early
-    return finding.kind, finding.node, place, verdict
+    return finding.kind, finding.node, place, verdict, _of_reply(finding)
 
 
 def _row(group: Sequence[Finding]) -> Row:
@@ -96,12 +100,13 @@ def _row(group: Sequence[Finding]) -> Row:
         details.append(f"the last of {len(group):,} times")
     if outcome := _outcome(shown, step_count=len({finding.step.id for finding in group})):
         details.append(outcome)
+    is_only_in_reply = shown.reply is not None and not shown.result_had_words
     return Row(
         label=_CALL_LABELS[shown.given] if shown.given else shown.kind,
         node=shown.node,
         step=shown.step,
         detail="; ".join(details),
-        passage=shown.passage,
+        passage=shown.reply if is_only_in_reply else shown.passage,
         is_loss=shown.kind in LOSSES or (shown.given == "no" and not shown.is_too_early),
         dropped_by=shown.dropped_by,
     )
@@ -116,12 +121,39 @@ def _call_numbers(calls: Sequence[Finding]) -> str:
     return f"{len(calls):,} of the calls {first:,} to {last:,}"
 
 
+def _of_reply(finding: Finding) -> str:
+    """Say whether a call's reply had the words. "" if that is unknown, or they never reached it."""
+    if finding.reply_had_words is None or not finding.call_had_words:
+        return ""
+    if finding.reply_had_words:
+        return "the model's reply had them"
+    verdict = "was empty" if finding.is_reply_empty else "did not have them"
+    remarks = ["only its reasoning had them"] if finding.reply else []
+    if finding.stop_reason.lower() not in _USUAL_STOP_REASONS:
+        remarks.append(f"stop reason: {finding.stop_reason}")
+    return f"the model's reply {verdict}" + (f" ({'; '.join(remarks)})" if remarks else "")
+
+
 def _outcome(finding: Finding, step_count: int) -> str:
     """Say what had the words after a finding's step."""
     result = "the step's result" if step_count == 1 else "their steps' results"
+    reply = _of_reply(finding)
     if finding.result is not None:
         place = f" ({finding.result.place})" if step_count == 1 else ""
-        return f"{result} had them{place}"
+        if not reply:
+            return f"{result} had them{place}"
+        if finding.reply_had_words:
+            return f"the model's reply and {result} had them{place}"
+        return f"{reply}, but {result} had them{place}"
+    if finding.reply_had_words and finding.is_given_later:
+        # That call's reply may be what lost them, so this line does not point at the step's code.
+        return f"{reply}, and a later call of the step was given them"
+    if finding.reply_had_words and finding.result_had_words is False:
+        return f"{reply}, but {result} did not"
+    if finding.reply_had_words and finding.step.status == "failed":
+        return f"{reply}, and then the step failed"
+    if reply:
+        return reply
     if finding.result_had_words is False:
         return f"{result} did not have them"
     if finding.is_too_early:
