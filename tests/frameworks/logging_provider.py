@@ -1,4 +1,4 @@
-"""A provider whose log is the truth about each request."""
+"""A provider whose log is the truth about each request and reply."""
 
 import json
 from itertools import count
@@ -12,12 +12,20 @@ API_KEY = "sk-SECRETKEY"
 
 
 class LoggingProvider(provider.Provider):
-    """Calls the tool NAME if the last message is "use NAME", and rejects the model "broken"."""
+    """Calls the tool NAME if the last message is "use NAME", and rejects the model "broken".
+
+    Attributes:
+        script: The texts of its next replies. After those, it numbers its answers.
+        edit: Changes each response that is not streamed, before it is sent.
+        replies: The text of each reply that it has sent.
+    """
 
     def __init__(self):
         super().__init__()
         self.RequestHandlerClass = _Handler
         self.numbers = count()
+        self.script, self.replies = [], []
+        self.edit = lambda response: None
 
     def serve_forever(self, poll_interval=0.01):
         super().serve_forever(poll_interval)
@@ -53,8 +61,10 @@ class _Handler(provider.Handler):
         if body["model"].endswith("broken"):
             return self.send(400, json.dumps({"error": {"message": "too long"}}))
         number = next(self.server.numbers)
+        answer = self.server.script.pop(0) if self.server.script else f"Answer {number}."
+        self.server.replies.append(answer)
         if body.get("stream"):
-            events = provider.EVENT_BUILDERS[self.kind](f"Answer {number}.")
+            events = provider.EVENT_BUILDERS[self.kind](answer)
             if self.kind == "completions":
                 events[0]["choices"][0]["delta"]["role"] = "assistant"
                 events[1]["choices"][0]["finish_reason"] = "stop"
@@ -64,12 +74,13 @@ class _Handler(provider.Handler):
                 for event in events
             ]
             return self.send(200, "".join(lines), "text/event-stream")
-        response = provider.RESPONSE_BUILDERS[self.kind](f"Answer {number}.")
+        response = provider.RESPONSE_BUILDERS[self.kind](answer)
         response["id"] = f"resp_{number}"
         last = (body.get("messages") or body["input"])[-1].get("content") or ""
         text = last if isinstance(last, str) else last[0].get("text", "")
         if text.startswith("use "):
             self.add_tool_call(response, f"call_{number}", text.removeprefix("use "))
+        self.server.edit(response)
         return self.send(200, json.dumps(response))
 
     def add_tool_call(self, response, call_id, name):

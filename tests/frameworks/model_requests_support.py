@@ -3,7 +3,7 @@
 from langchain_core.messages import AIMessage, SystemMessage
 from statehouse.cli import main
 from statehouse.integrations.langgraph import read_requests
-from statehouse.integrations.langgraph._decoder.requests import steps_by_end
+from statehouse.integrations.langgraph._decoder.requests import read_step_record, steps_by_end
 
 from statehouse import conversations
 from tests.frameworks.langgraph_support import Model, graph_of
@@ -50,6 +50,14 @@ def recorded(client, thread="t", **options):
     """Return the requests of all steps of a thread."""
     steps = steps_of(client, thread)
     return [request for step in steps for request in read_requests(client, thread, step, **options)]
+
+
+def recorded_replies(client, thread="t", **options):
+    """Return the replies of all steps of a thread."""
+    records = [
+        read_step_record(client, thread, step, **options) for step in steps_of(client, thread)
+    ]
+    return [reply for record in records for call in record.calls for reply in call.replies()]
 
 
 def texts_of(request):

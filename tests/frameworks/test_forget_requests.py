@@ -62,7 +62,7 @@ class Bot:
         self.saver = saver or StatehouseSaver(client, **{"record_requests": True} | options)
         self.store = StatehouseStore(client)
         self.meanwhile, self.retrieved, self.reads_cases = None, "", True
-        model = FakeListChatModel(responses=["Noted."])
+        self.model = FakeListChatModel(responses=["Noted."])
 
         def answer(state, store):
             if "@" in (text := state["messages"][-1].text):
@@ -72,7 +72,9 @@ class Bot:
             action, self.meanwhile = self.meanwhile, None
             if action:
                 action()
-            return {"messages": [model.invoke([SystemMessage(prompt), *state["messages"]])]}
+            reply = self.model.invoke([SystemMessage(prompt), *state["messages"]])
+            reply.content = reply.text.splitlines()[0]  # Like a guardrail, it removes the rest.
+            return {"messages": [reply]}
 
         builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
         self.graph = builder.compile(self.saver, store=self.store)
@@ -530,21 +532,35 @@ def test_requests_that_the_operator_keeps_stay_and_are_listed(client, bot):
 
 
 @pytest.mark.parametrize("erases", [False, True])
+def test_a_check_finds_what_only_a_reply_had(client, ctl):
+    bot = Bot(client)
+    bot.model.responses = [f"Noted.\nAsk {EMAIL}"]
+    for user in ("ada", "bob"):
+        bot.say(user)
+    arguments = ("forget", "user_id=ada", f"--check={EMAIL}")
+    assert names(ctl(*arguments, *JSON, code=1), "proposed") == [f"bob/{REQUESTS}"]
+    assert holders(client) == {"bob"}
+    assert ctl(*arguments, "--erase=recorded-requests", *JSON)["is_complete"]
+    assert holders(client) == set()
+    assert bot.texts("bob") == ["Hello", "Noted."]
+
+
 @pytest.mark.parametrize("call", ["prune", "delete_for_runs", "delete_thread"])
 def test_whatever_prunes_or_deletes_a_thread_takes_its_requests(client, call, erases):
     bot = Bot(client, erase_on_delete=erases)
     bot.say("bob")
-    bot.retrieved = "zebra"
+    bot.retrieved, bot.model.responses = "zebra", ["Noted.\nokapi"]
     bot.say("bob", metadata={"run_id": "second"})
+    assert holders(client, "okapi") == {"bob"}
     arguments = {"prune": ["bob"], "delete_for_runs": ["second"], "delete_thread": "bob"}
     getattr(bot.saver, call)(arguments[call])
     assert not has_requests(client, "bob")
     holders_left = set() if erases and call == "delete_thread" else {"bob"}
-    assert holders(client, "zebra") == holders_left
+    assert holders(client, "zebra") == holders(client, "okapi") == holders_left
     bot.retrieved = ""
     bot.say("bob")
     assert has_requests(client, "bob")
-    assert holders(client, "zebra") == holders_left
+    assert holders(client, "zebra") == holders(client, "okapi") == holders_left
 
 
 # -- An erasure of requests is not one of the thread
@@ -641,6 +657,7 @@ def test_erasing_requests_does_not_postpone_the_expiry_of_a_thread(url, client, 
 
 
 def test_requests_are_not_in_what_customers_and_searches_see(client, bot, ctl):
+    bot.model.responses = ["Noted.\nA walrus that only the reply had."]
     bot.say("bob", "More")
     client.fork("bob", "fork")
     bot.say("deleted")

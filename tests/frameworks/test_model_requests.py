@@ -27,6 +27,7 @@ from tests.frameworks.model_requests_support import (
     bot,
     config_of,
     recorded,
+    recorded_replies,
     say,
 )
 from tests.frameworks.recipes import run_recipe
@@ -43,6 +44,7 @@ def running_provider():
 @pytest.fixture
 def server(running_provider):
     running_provider.take_log()
+    running_provider.replies.clear()
     return running_provider
 
 
@@ -54,11 +56,13 @@ def saver(statehouse):
 
 @pytest.fixture
 def check(statehouse, server):
-    """Assert that the records alone reproduce all that the server was asked."""
+    """Assert that the records alone reproduce all that the server was asked and replied."""
 
     def send_again(count, **options):
         truth = server.take_log()
         assert len(truth) == count
+        replies = [reply.message.text for reply in recorded_replies(statehouse)]
+        assert sorted(replies) == sorted(server.replies)
         for request in recorded(statehouse):
             create = server.anthropic if request.model.startswith("claude") else server.openai
             tools = {"tools": request.tools} if request.tools else {}

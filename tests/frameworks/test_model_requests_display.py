@@ -77,13 +77,16 @@ def test_a_trimmed_message_was_not_sent(saver, capsys, page, durability):
 def test_the_whole_request_opens_as_text_and_as_json(saver, capsys, page, browser):
     say(bot(saver, prompt=lambda: "Be <b>kind</b>.\nBe brief.", keep=1), *DINNER)
     text = "model: \n\n[system]\nBe <b>kind</b>.\nBe brief.\n\n[user]\nWhich dessert?"
+    text += "\n\n[reply]\nYou said Which dessert?"
     assert main.run(["explain", "t", "--request"]) == 0
     assert capsys.readouterr().out == f"===== call 1 of 1: node\n{text}\n"
     assert main.run(["-o", "json", "explain", "t", "--request"]) == 0
     (request,) = json.loads(capsys.readouterr().out)
     assert request["messages"][1]["content"] == "Which dessert?"
+    assert request["replies"][0]["content"] == "You said Which dessert?"
 
     html = page()
+    assert "Returned by the model reply You said Which dessert?" in text_of(html)
     assert "<b>kind</b>" not in html
     response = browser.get(link_in(html, "Open the whole request"))
     assert (response.text, response.headers["cache-control"]) == (text, "no-store")

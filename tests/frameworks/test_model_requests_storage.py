@@ -9,6 +9,7 @@ from itertools import count
 from uuid import uuid4
 
 import pytest
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, SystemMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -29,6 +30,7 @@ from tests.frameworks.model_requests_support import (
     config_of,
     explain,
     recorded,
+    recorded_replies,
     say,
     scripted,
     steps_of,
@@ -279,6 +281,11 @@ def test_records_pass_through_the_serializer(statehouse, capsys):
     for text in ("Hello", "Again"):
         say(bot(recording(statehouse, serde=serde), scripted(given)), text)
     assert not any(b"Rule 1" in (row.value or b"") for row in statehouse.scan_prefix("t", RECORDS))
+    assert not any(
+        b"You said" in (row.value or b"") for row in statehouse.scan_prefix("t", RECORDS)
+    )
+    replies = recorded_replies(statehouse, serde=serde)
+    assert [reply.message.text for reply in replies] == ["You said Hello", "You said Again"]
     assert list(map(texts_of, recorded(statehouse, serde=serde))) == given
     assert list(map(texts_of, read_requests(statehouse, "t", serde=serde))) == given[-1:]
     with pytest.raises(LostValueError, match="it is encrypted"):
@@ -293,6 +300,21 @@ def test_a_request_that_is_too_large_is_dropped_and_says_so(statehouse, monkeypa
     assert "it was too large" in explain(capsys, "t")
     say(bot(saver), "Again")
     assert texts_of(read_requests(statehouse, "t")[0])[0] == RULES
+
+
+def test_a_reply_that_is_too_large_leaves_its_request(statehouse, monkeypatch, capsys):
+    monkeypatch.setattr(thread_records, "NEW_CHARS_MAX", 5000)
+    say(bot(recording(statehouse), FakeListChatModel(responses=["x" * 6000])), "Hello")
+    assert "[user] Hello [no reply was recorded]" in explain(capsys, "t", "--request")
+
+
+def test_the_next_request_shares_a_long_reply(statehouse):
+    reply = "\n".join(f"Step {number}: turn the walrus a little." for number in range(30))
+    graph = bot(recording(statehouse), FakeListChatModel(responses=[reply, "Yes.", "No."]))
+    say(graph, "How?", "Really?", "Sure?")
+    stored = b"".join(row.value or b"" for row in statehouse.scan_prefix("t", RECORDS))
+    assert stored.count(b"Step 17:") == 1
+    assert texts_of(recorded(statehouse)[-1]) == [RULES, "How?", reply, "Really?", "Yes.", "Sure?"]
 
 
 class RefusingSerializer(JsonPlusSerializer):

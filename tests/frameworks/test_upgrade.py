@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 import pytest
+from langchain_core.language_models import FakeListChatModel
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, read_requests
 from statehouse.testing import LocalCluster
@@ -24,7 +25,17 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from scripts.bench import checkout
 from statehouse import StaleOwnerError, Statehouse, StatehouseError, ThreadDeletedError, __version__
 from tests.frameworks import upgrade_bot, upgrade_run
-from tests.frameworks.model_requests_support import bot, recorded, scripted, texts_of
+from tests.frameworks.model_requests_support import (
+    RECORDS,
+    RULES,
+    bot,
+    explain,
+    recorded,
+    recorded_replies,
+    say,
+    scripted,
+    texts_of,
+)
 from tests.helpers import members
 from tests.helpers.embedded import is_open
 from tests.helpers.markers import random_letters
@@ -460,6 +471,48 @@ def test_an_old_client_continues_a_thread_that_has_records(old, bots, statehouse
         graph.invoke({"messages": ["After it"]}, config)
         assert list(map(texts_of, recorded(client, "thread-ada"))) == given
         assert bots.turns_of("ada")[-1]["answer"] in given[-1]
+
+
+OLD_RECORDER = """
+import json, sys
+from langchain_core.language_models import FakeListChatModel
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse import Statehouse
+from statehouse.integrations.langgraph import StatehouseSaver, read_requests
+
+def node(state):
+    return {"messages": [FakeListChatModel(responses=["Old."]).invoke(state["messages"])]}
+
+with Statehouse(sys.argv[1], sys.argv[2]) as client:
+    saver = StatehouseSaver(client, record_requests=True, erase_on_delete=True)
+    if sys.argv[3] == "prune":
+        saver.prune(["t"])
+    else:
+        print(json.dumps([item["content"] for item in read_requests(client, "t")[0].messages]))
+        graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile(saver)
+        graph.invoke({"messages": ["From Harlow"]}, {"configurable": {"thread_id": "t"}})
+"""
+
+
+def test_an_old_client_takes_no_reply_for_a_request(old, statehouse, statehouse_server, capsys):
+    def run_old(action):
+        result = old.run("-c", OLD_RECORDER, statehouse_server.url, statehouse.namespace, action)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    saver = StatehouseSaver(statehouse, record_requests=True)
+    graph = bot(saver, FakeListChatModel(responses=[RULES]), prompt=lambda: "Be brief.")
+    say(graph, "One", "Two")
+    sent = ["Be brief.", "One", RULES, "Two"]
+    assert json.loads(run_old("continue")) == sent
+    assert texts_of(read_requests(statehouse, "t")[0]) == [*sent[1:], RULES, "From Harlow"]
+    assert "reply" not in explain(capsys, "t", "--text", "Harlow")
+
+    say(graph, "Three")
+    assert texts_of(recorded(statehouse)[-1]) == [*sent, RULES, "From Harlow", "Old.", "Three"]
+    assert [reply.message.text for reply in recorded_replies(statehouse)] == [RULES] * 3
+    run_old("prune")
+    assert not statehouse.list_keys("t", prefix=RECORDS)
 
 
 def test_an_embedded_directory_is_upgraded(old, bots, tmp_path):

@@ -15,6 +15,7 @@ from langchain_core.utils.function_calling import convert_to_openai_tool
 from pydantic import BaseModel
 
 from statehouse.integrations.langgraph._format.requests import (
+    INTERRUPTED,
     REPLY,
     REPLY_BLOCK,
     STOP_REASON,
@@ -117,7 +118,7 @@ def failed_reply_parts(response: LLMResult, error: BaseException) -> list[Part]:
     for choice in _choices(response):
         message = choice.message
         if message.content or any(vars(message).get(name) for name in _REPLY_FIELDS):
-            return list(_choice_parts(message, f"interrupted by {type(error).__name__}"))
+            return list(_choice_parts(message, INTERRUPTED + type(error).__name__))
         # OpenAI's client validates structured output itself, so that a bad reply fails the call.
         match message.response_metadata.get("body"):
             case {"choices": [{"message": {"content": str(text)}} as first, *_]}:

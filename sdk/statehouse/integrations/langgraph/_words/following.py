@@ -58,6 +58,9 @@ _NOT_SEEN: Final = (
 _ONLY_IN_REQUESTS: Final = (
     "A model was given these words, but no step was found that stored them in the thread."
 )
+_ONLY_IN_REPLIES: Final = (
+    "A model wrote these words, but no step was found that stored them in the thread."
+)
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
 _NO_CALLS: Final = "This run has no recorded model call."
 _NOT_RECORDING: Final = f"{_NO_CALLS} To record them, pass record_requests=True to Python's saver."
@@ -294,8 +297,12 @@ def _start_of_result(step: Step) -> Passage | None:
 def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Iterator[str]:
     kinds = {finding.kind for finding in findings}
     if kinds.isdisjoint({"first seen", "overwritten"}):
-        was_given = any(finding.given == "yes" for finding in findings)
-        yield _ONLY_IN_REQUESTS if was_given else _NOT_SEEN
+        if any(finding.given == "yes" for finding in findings):
+            yield _ONLY_IN_REQUESTS
+        elif any(finding.reply for finding in findings):
+            yield _ONLY_IN_REPLIES
+        else:
+            yield _NOT_SEEN
     elif kinds.isdisjoint(LOSSES):
         yield _NOT_REMOVED
     if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":

@@ -6,6 +6,7 @@ from typing import Final
 
 from statehouse.conversations.model import Step
 from statehouse.integrations.langgraph._decoder.steps import is_separate_input
+from statehouse.integrations.langgraph._format.requests import INTERRUPTED
 from statehouse.integrations.langgraph._words.model import LOSSES, Finding, MemoryWrite, Passage
 
 SCREEN_ROWS: Final = 14
@@ -127,6 +128,8 @@ def _of_reply(finding: Finding) -> str:
         return ""
     if finding.reply_had_words:
         return "the model's reply had them"
+    if finding.stop_reason.startswith(INTERRUPTED):  # The application may have stopped reading.
+        return f"the model's reply was {finding.stop_reason} before it had them"
     verdict = "was empty" if finding.is_reply_empty else "did not have them"
     remarks = ["only its reasoning had them"] if finding.reply else []
     if finding.stop_reason.lower() not in _USUAL_STOP_REASONS:
