@@ -149,12 +149,14 @@ def test_a_summary_lost_the_words_many_turns_ago(statehouse, saver, server, foll
     say(graph, "Which dessert?")
 
     followed = follow("Allergic to PEANUTS")
-    assert given(followed) == logged(server, "peanuts") == ["no"]
+    assert logged(server, "peanuts") == ["no"]
+    assert verdicts(followed) == [("summarize", "yes", False), ("answer", "no", None)]
+    assert calls_in(followed)[0]["reply_had_words"] is False
     assert changes(followed) == [
         ("first seen", "input", "user message"),
         ("removed", "summarize", "user message"),
     ]
-    assert followed["findings"][1]["commit_ts"] <= at
+    assert followed["findings"][2]["commit_ts"] <= at
     shown = explain(capsys, "t", "--text", "peanuts")
     assert f"user message: {ALLERGY}" in shown
     assert "not given [answer]" in shown
@@ -175,7 +177,8 @@ def test_the_second_summary_lost_what_the_first_had_kept(saver, follow):
         ("removed", "summarize", "user message"),
         ("removed", "summarize", "field summary"),
     ]
-    assert [item["still_in"] for item in followed["findings"][1:3]] == [["field summary"], []]
+    removals = [item for item in followed["findings"] if item["kind"] == "removed"]
+    assert [item["still_in"] for item in removals] == [["field summary"], []]
 
 
 # -- Retrieval with a grader, and no messages
@@ -715,7 +718,7 @@ def test_a_step_without_a_call_is_named(saver, follow, capsys):
     assert shown == "[input] made no recorded model call in this step."
     # Without --request, that commit selects the answer before it.
     options = re.search(r"Use --request with (--at \d+)", explain(capsys, "t", "--at", at))[1]
-    assert explain(capsys, "t", "--request", *options.split()).endswith(f"[user] {ALLERGY}")
+    assert f"[user] {ALLERGY} [reply]" in explain(capsys, "t", "--request", *options.split())
 
 
 def test_a_step_that_has_not_run_has_no_commit(saver, capsys):
@@ -758,7 +761,7 @@ def test_another_thread_dropped_the_words_from_a_memory(statehouse, saver, follo
     assert "were not found" not in shown
     assert re.search(r"dropped by v2 in commit \d+ .* in thread night job \[rewrite\]", shown)
     command = re.search("see: statehousectl explain (.* --request)", shown)[1]
-    assert explain(capsys, *shlex.split(command)).endswith("[user] Shorten the profile.")
+    assert "[user] Shorten the profile. [reply]" in explain(capsys, *shlex.split(command))
 
 
 def test_a_deleted_memory_is_found_until_it_is_erased(statehouse, saver, capsys):
@@ -879,7 +882,7 @@ def test_a_rollback_is_not_taken_for_the_deletion(statehouse, saver, capsys, has
     for run_id in reversed(runs[1:]):
         saver.delete_for_runs([run_id])
     before = explain(capsys, "t", "--request")
-    assert before.endswith(ALLERGY)
+    assert f"{ALLERGY} [reply]" in before
     saver.delete_thread("t")
     (deletion,) = statehouse.replay("t", last=1)
 
@@ -965,7 +968,7 @@ def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch, capsys):
     assert given(followed) == ["no"]
     assert "older history was trimmed" in " ".join(followed["notices"])
     assert "call 1 of 1: node" in request
-    assert request.endswith("[user] Which dessert?")
+    assert request.endswith("[user] Which dessert? [reply] You said Which dessert?")
     assert "Retention has trimmed its history" in deleted
 
 
@@ -1110,7 +1113,7 @@ def test_the_console_follows_words_and_each_line_opens_its_step(statehouse, save
     followed = find_ignored(browser, statehouse, "passport expires")
     shown = text_of(followed)
     assert "first seen flights > tools tool result: book: Booked. Warning: the passport" in shown
-    assert "given flights > model call 3; the step's result did not have them" in shown
+    assert "given flights > model call 3; the model's reply did not have them" in shown
     tools = next(step for step in steps_of(statehouse) if step.name == "tools")
     assert f'class="event" data-at="{tools.commit_ts}" data-step="{tools.id}"' in get(
         browser, link_in(followed, "first seen")

@@ -158,7 +158,7 @@ def test_an_invalid_tool_call_is_in_the_reply(server, run, follow, capsys):
     )
     run(lambda notes: str(model.invoke(notes)["parsed"]))
     assert CODE_LOST_THEM in follow()
-    assert "invalid call: Recall({town: Harlow})" in explain(capsys, "t", "--request")
+    assert 'invalid call: Recall("{town: Harlow}")' in explain(capsys, "t", "--request")
 
 
 def test_structured_output_is_searched_without_its_escapes(server, run, follow):
@@ -176,9 +176,7 @@ def test_structured_output_that_fails_its_step(statehouse, server, run, follow, 
         run(model.invoke)
     assert [reply.message.text for reply in recorded_replies(statehouse)] == server.replies
     assert "the model's reply had them, and then the step failed" in follow()
-    assert not any(
-        b"secret-cookie" in (row.value or b"") for row in statehouse.scan_prefix("t", "")
-    )
+    assert not any("secret-cookie" in str(row.value) for row in statehouse.scan_prefix("t", ""))
 
 
 def test_a_rejected_call_has_no_reply(server, run, follow):

@@ -576,7 +576,7 @@ def test_a_state_without_messages_is_not_compared(saver, capsys):
     builder.add_node("n", lambda state: {"joke": scripted().invoke(state["topic"]).text})
     builder.add_edge(START, "n").compile(checkpointer=saver).invoke({"topic": "cats"}, config_of())
     assert "not compared, because the graph's state had no list" in explain(capsys, "t")
-    assert explain(capsys, "t", "--request").endswith("[user] cats")
+    assert explain(capsys, "t", "--request").endswith("[user] cats [reply] You said cats")
 
 
 def test_the_answer_of_a_subgraph_is_explained_by_its_own_call(saver, capsys):

@@ -142,9 +142,9 @@ def summary_of(call: RecordedCall, removals: Removals) -> CallSummary:
 
 def _reply_lines(call: RecordedCall) -> Iterator[Line]:
     for reply in call.replies():
-        yield Line("reply", _shortened("\n".join(reply.lines()), _REPLY_WIDTH))
+        yield Line("reply", _shortened(" ".join(reply.lines()), _REPLY_WIDTH))
         if reply.stop_reason:
-            yield Line("stop reason", _shortened(reply.stop_reason, _WIDTH))
+            yield Line("stopped", _shortened(reply.stop_reason, _WIDTH))
 
 
 # -- Differences from the thread
