@@ -531,7 +531,6 @@ def test_requests_that_the_operator_keeps_stay_and_are_listed(client, bot):
 # -- A thread's own requests
 
 
-@pytest.mark.parametrize("erases", [False, True])
 def test_a_check_finds_what_only_a_reply_had(client, ctl):
     bot = Bot(client)
     bot.model.responses = [f"Noted.\nAsk {EMAIL}"]
@@ -545,6 +544,7 @@ def test_a_check_finds_what_only_a_reply_had(client, ctl):
     assert bot.texts("bob") == ["Hello", "Noted."]
 
 
+@pytest.mark.parametrize("erases", [False, True])
 @pytest.mark.parametrize("call", ["prune", "delete_for_runs", "delete_thread"])
 def test_whatever_prunes_or_deletes_a_thread_takes_its_requests(client, call, erases):
     bot = Bot(client, erase_on_delete=erases)
