@@ -120,10 +120,11 @@ def failed_reply_parts(response: LLMResult, error: BaseException) -> list[Part]:
         if message.content or any(vars(message).get(name) for name in _REPLY_FIELDS):
             return list(_choice_parts(message, INTERRUPTED + type(error).__name__))
         # OpenAI's client validates structured output itself, so that a bad reply fails the call.
-        match message.response_metadata.get("body"):
+        body = message.response_metadata.get("body", {})
+        match body:
             case {"choices": [{"message": {"content": str(text)}} as first, *_]}:
                 return list(_choice_parts(AIMessage(text), _stop_reason(first)))
-            case {"output": [*_, {"content": [{"text": str(text)}]}]} as body:
+            case {"output": [*_, {"content": [{"text": str(text)}]}]}:
                 return list(_choice_parts(AIMessage(text), _stop_reason(body)))
     return []
 
