@@ -64,6 +64,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_layout",
     "frameworks.test_limits",
     "frameworks.test_listing_session",
+    "frameworks.test_model_replies",
     "frameworks.test_model_requests",
     "frameworks.test_openai",
     "frameworks.test_openai_compaction",
