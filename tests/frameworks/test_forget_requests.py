@@ -557,7 +557,7 @@ def test_whatever_prunes_or_deletes_a_thread_takes_its_requests(client, call, er
     assert not has_requests(client, "bob")
     holders_left = set() if erases and call == "delete_thread" else {"bob"}
     assert holders(client, "zebra") == holders(client, "okapi") == holders_left
-    bot.retrieved = ""
+    bot.retrieved, bot.model.responses = "", ["Noted."]
     bot.say("bob")
     assert has_requests(client, "bob")
     assert holders(client, "zebra") == holders(client, "okapi") == holders_left
