@@ -1,11 +1,13 @@
 """A multi-node cluster on this machine: one process per node, on loopback only.
 
-It signals only processes that it started, and uses only the public command line and client API.
+It signals only processes that it started. Besides the public command line and client API, it reads
+each node's `identity.json`, because a stopped node cannot be asked whether it was removed.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import shutil
@@ -24,7 +26,7 @@ from statehouse._shared.extras import require_server
 from statehouse._sync.client import Statehouse
 from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError
-from statehouse.testing.node import PROBE_TIMEOUT_S, Node, NodeReport
+from statehouse.testing.node import PROBE_TIMEOUT_S, QUIET_WAIT_S, Node, NodeReport
 from statehouse.testing.processes import ClusterError, free_base_port
 
 DEFAULT_NODES: Final = 3
@@ -37,6 +39,9 @@ POLL_INTERVAL_S: Final = 0.1
 # When ports are chosen automatically, they are also reserved for this many nodes that join later.
 JOINERS_MAX: Final = 3
 _NODE_DIRECTORY: Final = re.compile(r"n[1-9][0-9]*")
+_PROGRESS_INTERVAL_S: Final = 10.0
+
+_log = logging.getLogger("statehouse.testing")
 
 
 class LocalCluster:
@@ -101,6 +106,15 @@ class LocalCluster:
         return [self.node(number) for number in sorted(numbers)]
 
     @property
+    def members(self) -> list[Node]:
+        """The nodes that are members, as of the last `update_membership`."""
+        return [
+            node
+            for node in self.nodes
+            if (node.number <= self.size or node.was_added) and not node.was_removed
+        ]
+
+    @property
     def endpoints(self) -> str:
         """All client addresses, comma-separated, for `Statehouse` or `STATEHOUSE_URL`."""
         return ",".join(node.client_address for node in self.nodes)
@@ -133,6 +147,8 @@ class LocalCluster:
     def start(self, *, timeout: float | timedelta = START_TIMEOUT_S) -> None:
         """Start all stopped nodes, and wait until every member serves and writes are possible.
 
+        Nodes that were removed from the cluster stay stopped.
+
         Args:
             timeout: Maximum wait in seconds or as a timedelta.
 
@@ -145,11 +161,16 @@ class LocalCluster:
         self.directory.mkdir(parents=True, exist_ok=True)
         with (self.directory / START_LOCK_FILE).open("a") as file:
             # A concurrent start waits here, and then finds the cluster running.
-            lock(file.fileno(), wait=True)
+            try:
+                lock(file.fileno(), wait=False)
+            except BlockingIOError:
+                _log.info("waiting for another start of this cluster")
+                lock(file.fileno(), wait=True)
             self._start(timeout)
 
     def _start(self, timeout: float | timedelta) -> None:
-        stopped = [node for node in self.nodes if node.pid() is None]
+        self.update_membership()
+        stopped = [node for node in self.nodes if node.pid() is None and not node.was_removed]
         for node in stopped:
             # Check before recording the ports, so that a retry can choose others.
             node.check_ports()
@@ -163,6 +184,10 @@ class LocalCluster:
             for node in started:
                 node.signal(signal.SIGKILL)
             raise
+        for node in started:
+            # Only the running cluster could tell that this node was removed while it was down.
+            if node.was_removed:
+                self.stop_node(node.number)
 
     def _initialize_and_check(self, reports: list[NodeReport]) -> bool:
         """Initialize the cluster if no member has data. Return whether all nodes are up."""
@@ -171,7 +196,23 @@ class LocalCluster:
             # The next poll tries again after a failure.
             with self.client(timeout=PROBE_TIMEOUT_S) as client, suppress(StatehouseError):
                 client.cluster.initialize()
-        return all(report.is_up for report in reports)
+        self.update_membership(reports)
+        return all(report.is_up or report.node.was_removed for report in reports)
+
+    def update_membership(self, reports: list[NodeReport] | None = None) -> None:
+        """Record which nodes the leader lists as members. Without a quorum, nothing changes.
+
+        `start`, `restart` and `join` do this themselves.
+
+        Args:
+            reports: Reports to use instead of querying the nodes.
+        """
+        reports = reports or self.reports()
+        leader = self.leader(reports)
+        statuses = {report.node.number: report.status for report in reports}
+        if leader and (status := statuses[leader]) and self.accepts_writes(reports):
+            for report in reports:
+                report.node.record_membership(status)
 
     def spawn(self, number: int) -> int:
         """Start one node's process without waiting for it to serve.
@@ -201,20 +242,33 @@ class LocalCluster:
         """Start an additional node that waits to be added.
 
         Args:
-            number: The node's number, greater than the number of initial members.
+            number: An unused number, greater than the number of initial members.
             timeout: Maximum wait for the node to respond, in seconds or as a timedelta.
 
         Returns:
             Its peer address, for `client.cluster.add_member`.
 
         Raises:
-            ClusterError: The number is that of an initial member, or the node did not start.
+            ClusterError: The number is that of a member or a removed node, or the node did not
+                start.
         """
-        if number <= self.size:
-            raise ClusterError(f"n{number} is one of the first {self.size} nodes: start it instead")
+        self.update_membership()
+        self._refuse_if_removed(number)
+        if self.node(number) in self.members:
+            raise ClusterError(f"n{number} is already a member; {self._advice_to_join()}")
         self.spawn(number)
         self.wait(lambda reports: _responds(reports, number), timeout=timeout, writes=False)
         return self.node(number).peer_address
+
+    def _refuse_if_removed(self, number: int) -> None:
+        if self.node(number).was_removed:
+            raise ClusterError(
+                f"n{number} was removed from the cluster, and cannot return; "
+                f"{self._advice_to_join()}"
+            )
+
+    def _advice_to_join(self) -> str:
+        return f"to start a new node, use `join {self.nodes[-1].number + 1}`"
 
     def stop(self, *, timeout: float | timedelta = STOP_TIMEOUT_S) -> list[str]:
         """Stop all nodes gracefully, and kill those that do not exit in time.
@@ -277,14 +331,18 @@ class LocalCluster:
             timeout: Maximum wait for the start, in seconds or as a timedelta.
 
         Raises:
-            ClusterError: There is no such node, or it did not stop or start in time.
+            ClusterError: There is no such node, it was removed, or it did not stop or start in
+                time.
         """
         if number not in [node.number for node in self.nodes]:
             raise ClusterError(f"there is no n{number} in {self.directory}; use `join` to add it")
+        self.update_membership()
+        self._refuse_if_removed(number)
         self.stop_node(number)
         self.spawn(number)
-        running_count = sum(self.node(other).pid() is not None for other in range(1, self.size + 1))
-        has_quorum = running_count > self.size // 2 and number <= self.size
+        members = self.members
+        running_count = sum(member.pid() is not None for member in members)
+        has_quorum = running_count > len(members) // 2 and self.node(number) in members
 
         def is_ready(reports: list[NodeReport]) -> bool:
             serving = any(report.serving for report in reports if report.node.number == number)
@@ -379,6 +437,7 @@ class LocalCluster:
             ClusterError: The timeout passed, or a node that was running has exited.
         """
         deadline_s = time.monotonic() + checked_wait_s(timeout)
+        log_at_s = time.monotonic() + QUIET_WAIT_S
         running = [node for node in self.nodes if node.pid() is not None]
         while True:
             reports = self.reports()
@@ -394,6 +453,9 @@ class LocalCluster:
                 raise ClusterError(
                     f"not ready after {checked_wait_s(timeout):g} s: {state}; see {self.directory}"
                 )
+            if time.monotonic() > log_at_s:
+                _log.info("waiting for %s", _awaited(reports))
+                log_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
             time.sleep(POLL_INTERVAL_S)
 
     def __enter__(self) -> Self:
@@ -429,6 +491,7 @@ def _delete_files_of(node: Node) -> None:
     elif node.data.is_dir():
         shutil.rmtree(node.data)
     node.log.unlink(missing_ok=True)
+    node.membership_record.unlink(missing_ok=True)
     node.record.unlink(missing_ok=True)
     _remove_if_empty(node.directory)
 
@@ -436,6 +499,16 @@ def _delete_files_of(node: Node) -> None:
 def _remove_if_empty(directory: Path) -> None:
     if directory.is_dir() and not directory.is_symlink() and not any(directory.iterdir()):
         directory.rmdir()
+
+
+def _awaited(reports: list[NodeReport]) -> str:
+    """Describe what a cluster still lacks."""
+    running = [report for report in reports if report.pid and not report.node.was_removed]
+    if silent := [report.node.name for report in running if report.status is None]:
+        return f"{', '.join(silent)} to respond"
+    if not_serving := [report.node.name for report in running if not report.is_up]:
+        return f"{', '.join(not_serving)} to find a leader and serve"
+    return "a leader with a quorum"
 
 
 def _responds(reports: list[NodeReport], number: int) -> bool:

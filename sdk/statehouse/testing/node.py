@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import time
 from collections import deque
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from statehouse._sync.client import Statehouse
 from statehouse._wire.requests import checked_wait_s
@@ -22,6 +23,10 @@ from statehouse.testing.processes import HOST, PEER_PORT_OFFSET, ClusterError, P
 PROBE_TIMEOUT_S: Final = 3.0
 POLL_INTERVAL_S: Final = 0.05
 LOG_LINES_SHOWN: Final = 5
+QUIET_WAIT_S: Final = 3.0
+"""A longer wait logs what it waits for."""
+
+_log = logging.getLogger("statehouse.testing")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +72,45 @@ class Node:
     def record(self) -> Path:
         """The file that records the node's PID and start time."""
         return self.directory / "process.json"
+
+    @property
+    def membership_record(self) -> Path:
+        """The file that records whether the leader last listed the node as a member."""
+        return self.directory / "membership.json"
+
+    @property
+    def was_added(self) -> bool:
+        """Whether the node, with its current data, is known to be or have been a member."""
+        return bool(self._identity().get("bound_members") or self._membership())
+
+    @property
+    def was_removed(self) -> bool:
+        """Whether the node, with its current data, is known to have been removed."""
+        # A node that was down during its removal does not know of it.
+        return bool(self._identity().get("removed") or self._membership().get("removed"))
+
+    def record_membership(self, leader: NodeStatus) -> None:
+        """Remember whether the node is a member, for when no leader can be asked.
+
+        Args:
+            leader: The status of a leader that has a quorum.
+        """
+        identity = self._identity()
+        if identity.get("cluster_id") != leader.cluster_id:
+            return
+        is_member = any(member.node_uuid == identity["uuid"] for member in leader.members)
+        membership = {"uuid": identity["uuid"], "removed": not is_member}
+        if (is_member or self.was_added) and membership != self._membership():
+            self.membership_record.write_text(json.dumps(membership))
+
+    def _identity(self) -> dict[str, Any]:
+        identity: dict[str, Any] = _read_object(self.data / "identity.json").get("identity", {})
+        return identity
+
+    def _membership(self) -> dict[str, Any]:
+        membership = _read_object(self.membership_record)
+        # With a new data directory, it is a new node under the same name.
+        return membership if membership.get("uuid") == self._identity().get("uuid") else {}
 
     def pid(self) -> int | None:
         """Look up the node's process.
@@ -138,7 +182,17 @@ class Node:
         Returns:
             False if it is still running after the timeout.
         """
-        deadline_s = time.monotonic() + checked_wait_s(timeout)
+        timeout_s = checked_wait_s(timeout)
+        if self._exits_within(min(timeout_s, QUIET_WAIT_S)):
+            return True
+        remaining_s = timeout_s - QUIET_WAIT_S
+        if remaining_s <= 0:
+            return False
+        _log.info("waiting up to %.0f s for %s to exit", remaining_s, self.name)
+        return self._exits_within(remaining_s)
+
+    def _exits_within(self, timeout_s: float) -> bool:
+        deadline_s = time.monotonic() + timeout_s
         while self.pid() is not None:
             if time.monotonic() > deadline_s:
                 return False
@@ -198,11 +252,27 @@ class NodeReport:
 
     def __str__(self) -> str:
         prefix = f"{self.node.name}  {self.node.client_address}"
+        if self.node.was_removed:
+            return f"{prefix}  removed" + (f", still running as pid {self.pid}" if self.pid else "")
         if self.pid is None:
             return f"{prefix}  not running"
         status = self.status
         if status is None:
             return f"{prefix}  pid {self.pid}  not responding"
-        state = "serving" if self.serving else f"{status.lifecycle}, not serving"
+        if self.serving:
+            state = "serving"
+        elif status.lifecycle == "serving":
+            state = "has no leader"
+        else:
+            state = f"{status.lifecycle}, not serving"
         progress = f"term {status.term}  commit {status.commit_ts}"
         return f"{prefix}  pid {self.pid}  {status.role}  {state}  {progress}"
+
+
+def _read_object(path: Path) -> dict[str, Any]:
+    """Return a JSON file's object, or an empty one if the file is missing or damaged."""
+    try:
+        content = json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return content if isinstance(content, dict) else {}
