@@ -32,8 +32,10 @@ def connect(directory: Path, timeout_s: float) -> tuple[socket.socket, frames.He
         OSError: No node is serving this directory to this user.
     """
     path = os.fsdecode((directory / ADDRESS_FILE).read_bytes())
-    # After a reboot, another user may have recreated the temporary directory.
-    if "\0" in path or os.lstat(os.path.dirname(path)).st_uid != directory_owner(directory):
+    # After a reboot, another user may have recreated the temporary directory. This user's own is
+    # safe too, and differs from the directory's on a mount that shows one owner for all files.
+    trusted_users = (directory_owner(directory), os.geteuid())
+    if "\0" in path or os.lstat(os.path.dirname(path)).st_uid not in trusted_users:
         raise ConnectionRefusedError(f"{path} belongs to another user")
     connection = unix_socket.create()
     try:

@@ -8,6 +8,7 @@ import psutil
 import pytest
 from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Member
+from statehouse_server.embedded import checks
 from statehouse_server.embedded.checks import check
 from statehouse_server.embedded.report import EmbeddedOpenError
 
@@ -70,8 +71,27 @@ def test_format_of_a_later_release(tmp_path, open_error):
 
 def test_directory_of_another_user(tmp_path, open_error, monkeypatch):
     create(tmp_path, Member("n1", "u", "", ""))
-    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    other_user = tmp_path.stat().st_uid + 1
+    monkeypatch.setattr(os, "geteuid", lambda: other_user)
+    monkeypatch.setattr(checks, "_owner_of_new_files", lambda _: other_user)
     assert "belongs to another user" in open_error(tmp_path)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_root_is_refused_a_directory_that_really_is_another_users(tmp_path, open_error):
+    create(tmp_path, Member("n1", "u", "", ""))
+    for path in (tmp_path, *tmp_path.rglob("*")):
+        os.chown(path, 12345, 12345)
+    assert "belongs to another user" in open_error(tmp_path)
+
+
+def test_mount_that_shows_one_owner_for_all_files(tmp_path, monkeypatch):
+    create(tmp_path, Member("n1", "u", "", ""))
+    files = set(tmp_path.iterdir())
+    # Old and new files have the same owner, and it is not this process's user.
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    check(tmp_path, 0)
+    assert set(tmp_path.iterdir()) == files
 
 
 def test_read_only_directory(tmp_path, open_error, monkeypatch):
