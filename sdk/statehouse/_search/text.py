@@ -10,7 +10,7 @@ from statehouse.models.state import StateResult
 TERMS_MAX: Final = 128
 """Later terms of a longer query are ignored, which bounds its cost."""
 
-_STOP_WORDS: Final = frozenset(
+STOP_WORDS: Final = frozenset(
     re.findall(
         r"\w+",
         """a about am an and any are as at be been being but by can could d did do does for from
@@ -66,7 +66,7 @@ def terms_of(query: str) -> Terms:
     bigrams = [
         run[index : index + 2] for run in parts[1::2] for index in range(max(len(run) - 1, 1))
     ]
-    words = [word for word in words if word not in _STOP_WORDS] or ([] if bigrams else words)
+    words = [word for word in words if word not in STOP_WORDS] or ([] if bigrams else words)
     long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
     return Terms(_limit_terms(words), _limit_terms(long_words + bigrams or words or query.split()))
 

@@ -13,6 +13,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from statehouse._search.text import STOP_WORDS
 from statehouse._text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
@@ -106,7 +107,8 @@ class MemoryLine:
     Attributes:
         read: The version.
         text: Its value as one line, or a `Placeholder` that says why there is none.
-        shared_words: The case-folded words that it shares with the answer but not the question.
+        shared_words: The case-folded words that it shares with the answer but not the question,
+            except those such as "a" and "the".
         writer: The step or else the commit that wrote it, if the caller may read that.
         other_users: The users of the thread that wrote it, except those of the answer's thread.
     """
@@ -211,7 +213,7 @@ async def memory_line(
     text = await text_of_version(scoped, read)
     line = MemoryLine(read, text=text)
     if not isinstance(text, Placeholder):
-        new_in_answer = words_in(answer) - words_in(question)
+        new_in_answer = words_in(answer) - words_in(question) - STOP_WORDS
         line = replace(line, shared_words=words_in(text) & new_in_answer)
 
     try:
