@@ -39,6 +39,9 @@ class Address(NamedTuple):
 
 def parse(text: str, *, port_zero: bool = False) -> Address:
     """Parse host:port, or raise AddressError. `port_zero` allows port 0."""
+    scheme, separator, _ = text.partition("://")
+    if separator:
+        raise AddressError(f"{text!r}: write host:port, without {scheme}://")
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

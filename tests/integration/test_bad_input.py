@@ -439,7 +439,7 @@ def test_invalid_membership_changes_are_rejected(stays_healthy, cluster, client,
             client.cluster.remove_member(name)
         with pytest.raises(StatehouseError):
             client.cluster.transfer_leadership(name)
-    with pytest.raises(MembershipError, match="n9 is not one of the other members"):
+    with pytest.raises(MembershipError, match="no member named n9; the members are n1"):
         client.cluster.transfer_leadership("n9")
     assert [member.name for member in client.cluster.status().members] == ["n1", "n2", "n3"]
 

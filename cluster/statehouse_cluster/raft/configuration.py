@@ -125,6 +125,12 @@ def apply_changes(base: Configuration, changes: Iterable[bytes]) -> Configuratio
     return base
 
 
+def unknown_member(configuration: Configuration, name: str) -> str:
+    """Return the error message for a name that no member has."""
+    names = ", ".join(sorted(configuration.names))
+    return f"there is no member named {name}; the members are {names}"
+
+
 def change_error(
     configuration: Configuration,
     change: Change,
@@ -148,7 +154,7 @@ def change_error(
             return f"{member.name} was removed earlier; restart it with an empty data directory"
     else:
         if existing is None:
-            return f"there is no member named {member.name}"
+            return unknown_member(configuration, member.name)
         if member.name == leader:
             return f"{leader} is the leader; transfer leadership first, then remove it"
         if len(configuration.members) == 1:

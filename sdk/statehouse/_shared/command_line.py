@@ -12,6 +12,8 @@ from typing import Final
 
 import click
 
+_OPTIONS_OF_ETCDCTL: Final = {"--endpoints": "--url"}
+
 
 class MayBeEmpty:
     """Marks a click type whose empty value has a meaning, or is harmless.
@@ -34,7 +36,13 @@ class Command(click.Command):
         """Check the command line before any of its values is converted or used."""
         if not ctx.resilient_parsing:  # Shell completion parses unfinished lines.
             self._refuse_options_as_values(ctx, args)
-            self._refuse_empty_values(ctx, args)
+            try:
+                self._refuse_empty_values(ctx, args)
+            except click.NoSuchOption as error:
+                ours = _OPTIONS_OF_ETCDCTL.get(error.option_name)
+                if ours and any(ours in parameter.opts for parameter in self.get_params(ctx)):
+                    ctx.fail(f"No such option {error.option_name!r}. Did you mean {ours!r}?")
+                raise
         return super().parse_args(ctx, args)
 
     def _refuse_options_as_values(self, ctx: click.Context, args: Sequence[str]) -> None:

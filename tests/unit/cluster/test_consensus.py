@@ -228,7 +228,7 @@ def test_leadership_is_transferred_on_request_and_on_shutdown(cluster: Cluster) 
 @pytest.mark.extended
 def test_transfer_to_an_unknown_or_disconnected_node_is_rejected(cluster: Cluster) -> None:
     leader = cluster.leader()
-    with pytest.raises(MembershipRejectedError, match="n9 is not one of the other members"):
+    with pytest.raises(MembershipRejectedError, match="no member named n9; the members are n1"):
         leader.consensus.transfer("n9")
     stopped_name = next(name for name in cluster.nodes if name != leader.name)
     cluster.kill(stopped_name)

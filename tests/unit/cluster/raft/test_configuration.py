@@ -143,7 +143,7 @@ def test_removed_uuid_cannot_rejoin():
 
 
 def test_unknown_member_cannot_be_removed():
-    assert "no member named n9" in error_of(Change.REMOVE, "n9")
+    assert "no member named n9; the members are n1, n2" in error_of(Change.REMOVE, "n9")
 
 
 def test_the_leader_does_not_remove_itself():
