@@ -85,10 +85,10 @@ def test_interrupt_while_the_node_starts_leaves_nothing(scratch):
 
 
 @pytest.mark.parametrize(
-    ("module", "target"),
-    [("langchain_core", "./sdk[langgraph]"), ("statehouse_server", ".[langgraph]")],
+    ("module", "first"),
+    [("langchain_core", ""), ("statehouse_server", "pip install -e . && ")],
 )
-def test_missing_package_gives_one_install_command(module, target):
+def test_missing_package_gives_one_install_command(module, first):
     script = (
         f"import sys; sys.modules[{module!r}] = None; import statehouse.cli.main as m; m.main()"
     )
@@ -97,4 +97,4 @@ def test_missing_package_gives_one_install_command(module, target):
     )
     _, message = result.stderr.splitlines()
     assert result.returncode == 1
-    assert message.endswith(f'pip install "{target}"')
+    assert message.endswith(f'run: {first}pip install -e "./sdk[langgraph]"')

@@ -25,7 +25,8 @@ export interface Gateways {
 
 const INSTALL_ADVICE =
   "Embedded mode runs Statehouse's Python package. In a clone of Statehouse, run " +
-  '`pip install ".[serve]"`; then put statehousectl on PATH, or set STATEHOUSE_PYTHON to that Python';
+  "`pip install -e . && pip install -e ./sdk`; then put statehousectl on PATH, or set " +
+  "STATEHOUSE_PYTHON to that Python";
 
 /** On `globalThis`, because a hot reload evaluates this module again, and closes nothing. */
 const GATEWAYS = Symbol.for("statehouse.gateways");

@@ -81,7 +81,7 @@ def test_only_certificate_files_require_the_certs_extra(ctl, tmp_path, monkeypat
     monkeypatch.delattr("statehouse._shared.x509")
     for command in (("revoke", tmp_path / "node.crt"), ("user", "ada")):
         result = ctl("cert", *command)
-        assert (result.code, 'pip install "./sdk[certs]"' in result.err) == (1, True)
+        assert (result.code, 'pip install -e "./sdk[certs]"' in result.err) == (1, True)
     assert ctl("cert", "revoke", "abcdef12").code == 0
 
 

@@ -29,5 +29,5 @@ def test_error_names_the_extra(monkeypatch, module, framework, extra):
     for loaded in [key for key in sys.modules if key.startswith((name, framework))]:
         monkeypatch.delitem(sys.modules, loaded)
     monkeypatch.setitem(sys.modules, framework, None)
-    with pytest.raises(ModuleNotFoundError, match=re.escape(f'pip install "./sdk[{extra}]"')):
+    with pytest.raises(ModuleNotFoundError, match=re.escape(f'pip install -e "./sdk[{extra}]"')):
         import_adapter(name)

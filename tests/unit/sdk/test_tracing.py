@@ -262,5 +262,5 @@ def test_only_tracing_needs_opentelemetry(monkeypatch):
     monkeypatch.delitem(sys.modules, "statehouse._session.tracing")
     monkeypatch.delattr("statehouse._session.tracing")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(ModuleNotFoundError, match=r'pip install "\./sdk\[tracing\]"'):
+    with pytest.raises(ModuleNotFoundError, match=r'pip install -e "\./sdk\[tracing\]"'):
         Statehouse(tracing=True)

@@ -511,7 +511,7 @@ test("the first example in the docs stores its thread in a directory", async () 
 
   await runTypeScript(file, directory);
 
-  const command = ["-P", "-m", "statehouse.cli", "--url", join(directory, "agent-data")];
+  const command = ["-P", "-m", "statehouse.cli", "--url", join(directory, ".agent-data")];
   const { stdout } = await run(PYTHON, [...command, "threads", "user_id=u217"]);
   expect(stdout).toContain("scout");
   rmSync(directory, { recursive: true });

@@ -257,4 +257,4 @@ def test_missing_mcp_package_reports_the_install_command(monkeypatch):
     result = CliRunner().invoke(cli.main, [])
     assert result.exit_code == 1
     assert result.output.startswith("Error: this feature requires the 'mcp' extra")
-    assert result.output.endswith('pip install "./sdk[mcp]"\n')
+    assert result.output.endswith('pip install -e "./sdk[mcp]"\n')
