@@ -74,6 +74,7 @@ def test_every_memory_is_a_line_and_the_one_that_the_answer_repeats_is_first(bro
     page = get(browser, f"/agent?id={threads.wrong[1]}")
     assert len(lines(page)) == 5
     assert "<mark>48 Rua Augusta</mark>, <mark>Lisbon</mark>" in lines(page)[0]
+    assert not re.search(r"<mark>(a|the|to|is)</mark>", page, re.IGNORECASE)
     assert bot.GIFT_REQUEST in text_of(page)
     assert "The order is a guess" in page
     assert "from another user" not in page

@@ -72,6 +72,16 @@ class TestOpenDirectory:
         assert stat.S_IMODE(shared.stat().st_mode) == 0o700
         assert not psutil.Process(node_pid(shared)).net_connections("inet")
 
+    def test_socket_must_belong_to_this_user_or_to_the_directorys(self, shared, monkeypatch):
+        stranger = os.geteuid() + 1
+        # A mount shows another owner for all files, but the socket is this user's.
+        monkeypatch.setattr(local_socket, "directory_owner", lambda _: stranger)
+        connection, _ = local_socket.connect(Path(shared), 30)
+        connection.close()
+        monkeypatch.setattr(os, "geteuid", lambda: stranger)
+        with pytest.raises(ConnectionRefusedError, match="belongs to another user"):
+            local_socket.connect(Path(shared), 30)
+
     def test_client_has_no_child_process_or_thread(self, shared):
         code = """
             import psutil
@@ -298,7 +308,7 @@ class TestOpenErrors:
 
     def test_client_without_the_server_can_use_another_python(self, directory, monkeypatch):
         monkeypatch.setattr("statehouse._shared.extras.find_spec", lambda name: None)
-        with pytest.raises(DataDirectoryError, match=r"pip install \. .* set STATEHOUSE_PYTHON"):
+        with pytest.raises(DataDirectoryError, match=r"pip install -e \. .* set STATEHOUSE_PYTHON"):
             Statehouse(directory).get("agent", "key")
 
     def test_frozen_program_needs_an_interpreter(self, directory, monkeypatch):

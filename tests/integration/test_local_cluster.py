@@ -19,12 +19,12 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from statehouse.testing import ClusterError, LocalCluster, processes
+from statehouse.testing import ClusterError, LocalCluster, local_cluster, processes
 from statehouse.testing.node import Node
 from statehouse.testing.processes import Process, free_base_port
 
 from statehouse import Statehouse
-from tests.helpers import markdown
+from tests.helpers import markdown, members
 from tests.helpers.waiting import eventually
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
@@ -35,10 +35,21 @@ def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
 
 
+def _with_any_leader(transcript: str) -> str:
+    """Let any node be the one that is killed, and any other the new leader."""
+    transcript = re.sub(r"killed n\d", "killed n...", transcript)
+    new_leader = "n... leader serving term ... commit 1 ...\n"
+    return re.sub(r"^(n\d  127.*\n)+", new_leader, transcript, flags=re.MULTILINE)
+
+
 @pytest.mark.slow
-def test_the_readme_replaces_a_crashed_node(tmp_path):
+def test_the_readme_fails_over_replaces_a_member_and_restarts(tmp_path):
     page = markdown.snippets("README.md", (SCRIPT.parents[1] / "README.md").read_text("utf-8"))
-    (transcript,) = [snippet for snippet in page if "cluster add" in snippet.code]
+    transcripts = [
+        replace(snippet, not_run="", code=_with_any_leader(snippet.code))
+        for snippet in page
+        if "local_cluster.py start" in snippet.code
+    ]
     port = free_base_port(4)
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -47,19 +58,20 @@ def test_the_readme_replaces_a_crashed_node(tmp_path):
     }
     replacements = {
         ".py start": f".py start --base-port {port}",
+        ".py status": ".py status || test $? = 1",  # One member is down.
         ":51054": f":{port + 1003}",
         "scripts/local_cluster.py": shlex.quote(str(SCRIPT)),
     }
     try:
         executed = markdown.run(
-            [replace(transcript, not_run="")],
+            transcripts * 2,
             directory=tmp_path,
             environment=environment,
             replacements=replacements,
         )
     finally:
         _run("wipe", "--data", tmp_path / "local-cluster")
-    assert executed == 1
+    assert executed == 4
 
 
 @pytest.mark.slow
@@ -76,7 +88,8 @@ def test_cluster_lifecycle_from_the_command_line(tmp_path):
                 tx.write("a", "k", {"kept": True})
             assert _run("start", "--data", data).returncode == 0, "start must be idempotent"
 
-            assert _run("kill", "n2", "--data", data).returncode == 0
+            killed = _run("kill", "n2", "--data", data)
+            assert re.fullmatch(r"killed n2, (the leader|a follower)\n", killed.stdout)
             one_down = _run("status", "--data", data)
             assert one_down.returncode == 1
             assert re.search(r"^n2 .* not running$", one_down.stdout, re.MULTILINE)
@@ -104,9 +117,45 @@ def test_cluster_lifecycle_from_the_command_line(tmp_path):
     assert f"there is no cluster in {data}" in _run("stop", "--data", data).stderr
 
 
+@pytest.mark.extended
+def test_a_member_that_was_removed_while_it_was_down_stays_stopped(fresh_cluster):
+    cluster = fresh_cluster()
+    cluster.kill(1)
+    with cluster.client() as client:
+        client.put("shop", "limit", 250)
+        members.remove(client, "n1")
+    # Nothing has told the cluster's directory of the removal.
+    cluster.stop()
+    cluster.start()
+    assert [node.name for node in cluster.members] == ["n2", "n3"]
+    assert str(cluster.node(1).report()).endswith("  removed")
+    for command in (cluster.restart, cluster.join):
+        with pytest.raises(ClusterError, match=r"n1 was removed .* use `join 4`"):
+            command(1)
+    with pytest.raises(ClusterError, match=r"n2 is already a member; .* use `join 4`"):
+        cluster.join(2)
+    with cluster.client() as client:
+        assert client.get("shop", "limit") == 250
+
+
+def test_a_long_wait_says_what_it_waits_for(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(local_cluster, "QUIET_WAIT_S", -1.0)
+    monkeypatch.setattr(Node, "pid", lambda _: 1)
+    cluster = LocalCluster(tmp_path, nodes=2)
+    answers = iter([False, True])
+    with caplog.at_level("INFO", "statehouse.testing"):
+        cluster.wait(lambda _: next(answers), writes=False)
+    assert caplog.messages == ["waiting for n1, n2 to respond"]
+
+
 def test_start_succeeds_even_if_a_node_is_busy_afterwards(tmp_path, capsys):
     busy = SimpleNamespace(
-        start=lambda: None, reports=list, accepts_writes=lambda: False, endpoints="one"
+        start=lambda: None,
+        reports=list,
+        update_membership=lambda _: None,
+        accepts_writes=lambda _: False,
+        members=[],
+        nodes=[SimpleNamespace(client_address="one", was_removed=False)],
     )
     run = runpy.run_path(str(SCRIPT))["_run"]
     run.__globals__["LocalCluster"] = lambda *_, **__: busy

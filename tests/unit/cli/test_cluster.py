@@ -258,6 +258,15 @@ def test_add_reports_each_phase_on_stderr(add):
     assert json.loads(add(STEPS, output="json").out)["member"]["peer_address"] == "peer:4"
 
 
+@pytest.mark.parametrize(
+    ("address", "advice"),
+    [("n4", "is not host:port"), ("peer:70000", "is not"), ("http://peer:4", "without http://")],
+)
+def test_add_rejects_a_bad_address_before_it_announces_a_wait(ctl, address, advice):
+    result = ctl("cluster", "add", address)
+    assert (result.code, advice in result.err, "waiting" in result.err) == (2, True, False)
+
+
 def test_add_fails_without_confirmation(add):
     result = add(STEPS[:-1])
     assert (result.code, result.out) == (1, "")

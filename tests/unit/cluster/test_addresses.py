@@ -71,3 +71,8 @@ def test_wildcard_addresses():
     assert Address("0.0.0.0", 1).is_wildcard()
     assert Address("::", 1).is_wildcard()
     assert not Address("127.0.0.1", 1).is_wildcard()
+
+
+def test_a_url_is_not_mistaken_for_an_ipv6_address():
+    with pytest.raises(AddressError, match="write host:port, without http://"):
+        parse("http://127.0.0.1:51054")
