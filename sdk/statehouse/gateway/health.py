@@ -34,8 +34,8 @@ class HealthCheck:
                 self._probed_s = time.monotonic()
         if not self._is_ready:
             raise UnavailableError(
-                "this server reaches no node that is ready; run `statehousectl cluster status` on"
-                " its host"
+                "this server reaches no node that is ready; is a quorum of nodes running? Run"
+                " `statehousectl cluster status` on its host"
             )
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
