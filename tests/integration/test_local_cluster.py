@@ -38,7 +38,7 @@ def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 def _with_any_leader(transcript: str) -> str:
     """Let any node be the one that is killed, and any other the new leader."""
     transcript = re.sub(r"killed n\d", "killed n...", transcript)
-    new_leader = "n... leader serving term ... commit 1 ...\n"
+    new_leader = "n... leader serving term ... commit 1...\n"
     return re.sub(r"^(n\d  127.*\n)+", new_leader, transcript, flags=re.MULTILINE)
 
 
