@@ -82,6 +82,10 @@ class Site:
     async def wait(self, seconds):
         self.elapsed_s += seconds
 
+    async def advance_all(self, seconds):
+        """Move the date, but not the monotonic clocks."""
+        await self.set_all(self.leader_ahead_s + seconds)
+
     async def write(self):
         await self.client.put("other", "key", self.elapsed_s)
 
@@ -149,6 +153,10 @@ CORRECTION = step(Site.set_all, 0)
 NEXT_MONTH = step(Site.restart, after=31 * DAY)
 HALF_AN_HOUR = step(Site.wait, 31 * MINUTE)
 A_DAY = step(Site.wait, DAY)
+# To a node, sleeping looks exactly like a wrong step.
+SLEEP, SLIP = step(Site.advance_all, 5 * DAY), step(Site.advance_all, 6 * DAY)
+FIFTY_MINUTES = step(Site.wait, 50 * MINUTE)
+SHORT_WAKE = [SLEEP, WRITE, FIFTY_MINUTES]
 BUSY_WEEKS = [step(Site.wait, 20 * DAY), WRITE]
 ALL, NOTHING = {"thread", "history"}, set()
 JUMPED, FUTURE, SKEW = "the date has jumped ahead", "the last commit is dated", "those of a quorum"
@@ -184,6 +192,17 @@ ACCIDENTS = {
     "an hour after that": ([NEXT_MONTH, WRITE, HALF_AN_HOUR, HALF_AN_HOUR], NOTHING, ""),
     "a short run each month": ([NEXT_MONTH, WRITE, NEXT_MONTH, WRITE], NOTHING, JUMPED),
     "only `expire` each month": ([NEXT_MONTH, NEXT_MONTH], {"history"}, JUMPED),
+    "never awake for an hour": (SHORT_WAKE * 8, NOTHING, JUMPED),
+    "never awake for an hour, and idle": ([SLEEP, FIFTY_MINUTES] * 8, NOTHING, JUMPED),
+    "asleep for less than the rule": (SHORT_WAKE * 5, ALL, JUMPED),
+    "a wrong step on a host that sleeps": (
+        [*SHORT_WAKE * 5, SLIP, WRITE, HALF_AN_HOUR],
+        ALL,
+        JUMPED,
+    ),
+    "two wrong steps within the hour": ([*BUSY_WEEKS, SLIP, WRITE, SLIP, WRITE, SLIP], ALL, JUMPED),
+    "a jump between two sleeps": ([*SHORT_WAKE * 2, JUMP, WRITE, *SHORT_WAKE], ALL, JUMPED),
+    "a jump that outlasts two wakes": ([JUMP, WRITE, *SHORT_WAKE * 3], NOTHING, JUMPED),
 }
 
 

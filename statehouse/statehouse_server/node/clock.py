@@ -76,8 +76,8 @@ def future_timestamp_problem(name: str, ahead_s: float) -> str:
         return ""
     return (
         f"the last commit is dated {timedelta(seconds=int(ahead_s))} later than the clock of "
-        f"{name}, because a clock was wrong: until then, commits get that timestamp, no history is "
-        "trimmed, and new values with a TTL expire late"
+        f"{name}, because a clock was wrong: until then, commits get that timestamp, and TTLs, "
+        "retention and `expire` stand still"
     )
 
 
@@ -85,7 +85,7 @@ def jump_problem(jump: Jump) -> str:
     """Describe a jump whose hour has not passed."""
     return (
         f"the date has jumped ahead from {_format_time(jump.before_us)} to "
-        f"{_format_time(jump.after_us)}, or the node was stopped that long: check the date on "
+        f"{_format_time(jump.after_us)}, or the node was stopped or asleep: check the date on "
         f"every host. Until {_format_time(jump.trusted_from_us)}, retention and `expire` delete "
         "nothing because of the jump. If the date is right, nothing needs doing"
     )
@@ -126,6 +126,21 @@ class ClusterClock:
             now_us = self._read()
             jump = self._jumps.distrusted(now_us)
         return now_us if jump is None else min(jump.before_us, now_us)
+
+    def before_sleep_us(self) -> int | None:
+        """Return the time up to which a host that keeps falling asleep may trim, or else None."""
+        with self._lock:
+            return self._jumps.before_sleep_us(self._read())
+
+    def catch_up_us(self, last_commit_us: int) -> int | None:
+        """Return the time as of which retention may run while a jump is distrusted.
+
+        A step cannot be dated before the last commit, so this is None if that is too late.
+        """
+        before_sleep_us = self.before_sleep_us()
+        if before_sleep_us is not None and last_commit_us <= before_sleep_us:
+            return before_sleep_us
+        return last_commit_us if last_commit_us <= self.trusted_us() else None
 
     def skew_problem(self) -> str:
         """Describe how this leader's own clock disagrees with a majority's, if it does."""

@@ -6,6 +6,7 @@ file of each node, because a commit on the new date hides the jump from the next
 
 import contextlib
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -35,6 +36,11 @@ class Jump(msgspec.Struct, frozen=True):
     def trusted_from_us(self) -> int:
         return self.after_us + _DISTRUST_US
 
+    @property
+    def length_us(self) -> int:
+        """How far the date has moved, including the later steps that `record_step` has added."""
+        return self.after_us - self.before_us
+
 
 class _Correction(msgspec.Struct, frozen=True):
     """The date of a jump that was undone, and the time that the clock was set back to."""
@@ -58,6 +64,8 @@ class ClockJumps:
         self._path = directory.path / FILE_NAME
         self._jumps: list[Jump] = []
         """Oldest first."""
+        self._doubt_began_us: int | None = None
+        """Since when this process has had a distrusted jump, moved along with each later step."""
         self._correction: _Correction | None = None
         """The latest one of more than a week."""
         try:
@@ -70,6 +78,24 @@ class ClockJumps:
     def distrusted(self, now_us: int) -> Jump | None:
         """Return the earliest jump whose hour has not passed."""
         return next(self._recent(now_us), None)
+
+    def before_sleep_us(self, now_us: int) -> int | None:
+        """Return the time up to which a host that keeps falling asleep may trim, or else None.
+
+        Such a host always distrusts its last jump, which is its last wake. After an hour of running
+        like that, a sleep counts like a stop: it uses up the hour of the jumps before it. A jump of
+        over a week still needs its hour of running.
+        """
+        jumps = list(self._recent(now_us))
+        began_us = self._doubt_began_us
+        if not jumps or began_us is None or now_us - began_us < _DISTRUST_US:
+            return None
+        for jump, following in pairwise(jumps):
+            own_length_us = jump.length_us - following.length_us
+            age_with_sleeps_us = now_us - jump.after_us + following.length_us
+            if own_length_us > _DOWNTIME_US_MAX or age_with_sleeps_us < _DISTRUST_US:
+                return jump.before_us
+        return jumps[-1].before_us
 
     def record_start(self, last_commit_us: int, now_us: int) -> None:
         """Record a jump if the node starts long after its last commit, which is 0 without one."""
@@ -92,12 +118,17 @@ class ClockJumps:
         earlier = [
             Jump(jump.before_us, jump.after_us + step_us) for jump in self._recent(before_us)
         ]
+        if earlier and self._doubt_began_us is not None:
+            self._doubt_began_us += step_us
+        else:
+            self._doubt_began_us = now_us
         self._store([*earlier, Jump(before_us, now_us)])
 
     def record_corrections(self, now_us: int) -> None:
         """Forget the jumps that were undone. One that was only shortened starts its hour again."""
         if not self._jumps or now_us >= self._jumps[-1].after_us - STEP_US_MAX:
             return
+        self._doubt_began_us = None
         jumps = []
         for jump in self._jumps:
             remaining_us, undone_us = now_us - jump.before_us, jump.after_us - now_us

@@ -6,7 +6,8 @@ after a day. While a member is low on disk space, passes run every few seconds.
 
 For an hour after the date has jumped ahead, no pass runs on the new date. A node that is started
 once a month, for less than an hour, would so never trim. It therefore first catches up: before it
-accepts a commit, it runs the pass that was due at the time of its last one.
+accepts a commit, it runs the pass that was due at the time of its last one. A host that is never
+awake for an hour does the same whenever it wakes.
 """
 
 import asyncio
@@ -67,6 +68,8 @@ class RetentionWorker:
         """Whether a pass may run on today's date, provided that the clock has no fault."""
         self._catch_up_until_s: float | None = None
         """None until this node has first become the leader."""
+        self._before_sleep_us: int | None = None
+        """Identifies the last wake after which this node began to catch up."""
         self._logged_jump: Jump | None = None
         self._wakeup = asyncio.Event()
         self._last_pass_us: int | None = None
@@ -97,11 +100,21 @@ class RetentionWorker:
             return
         self._catch_up_until_s = 0.0
         if self._clock.distrusted_jump():
-            self._catch_up_until_s = time.monotonic() + _CATCH_UP_S_MAX
-            self._wakeup.set()
+            self._begin_catch_up()
+
+    def _begin_catch_up(self) -> None:
+        self._catch_up_until_s = time.monotonic() + _CATCH_UP_S_MAX
+        self._wakeup.set()
+
+    def _catch_up_after_wake(self) -> None:
+        before_sleep_us = self._clock.before_sleep_us()
+        if before_sleep_us not in (None, self._before_sleep_us) and self.trusts_date():
+            self._before_sleep_us = before_sleep_us
+            self._begin_catch_up()
 
     def is_catching_up(self) -> bool:
         """Whether commits must wait, because their date would end the pass that catches up."""
+        self._catch_up_after_wake()
         if self._catch_up_until_s and not self._must_trim_before_jump():
             self._catch_up_until_s = 0.0
         return bool(self._catch_up_until_s)
@@ -142,11 +155,11 @@ class RetentionWorker:
         return self.trusts_date() and self._is_pass_due(self._clock.now_us())
 
     def _must_trim_before_jump(self) -> bool:
-        jump, last_commit_us = self._clock.distrusted_jump(), self._store.head.committed_at_us
-        if jump is None or last_commit_us > jump.before_us:
+        as_of_us = self._clock.catch_up_us(self._store.head.committed_at_us)
+        if as_of_us is None or not self._clock.distrusted_jump():
             return False
         has_time = time.monotonic() < (self._catch_up_until_s or 0.0)
-        return has_time and self._is_pass_due(last_commit_us)
+        return has_time and self._is_pass_due(as_of_us)
 
     def _is_pass_due(self, now_us: int) -> bool:
         head = self._store.head
