@@ -1,10 +1,14 @@
 """Recognizes a thread that `copy_thread` has begun to store, and has not finished."""
 
-from typing import Any
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from typing import TYPE_CHECKING, Any
+
 from statehouse.errors import AgentNotFoundError, LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.layout import NEWEST, UNFINISHED_COPY
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 async def is_unfinished_copy(client: AsyncStatehouse, thread: str, newest: Any) -> bool:
