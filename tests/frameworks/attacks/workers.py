@@ -298,6 +298,8 @@ def nightly_job_is_repeated(scene):
 
 # -- Removing a secret from a thread
 
+PHOTO = {"type": "image_url", "image_url": {"url": "https://example.com/photo.png"}}
+
 
 class PastedSecret:
     """Ada's chat, into which she has pasted a key. `thread_id` is what the application stores."""
@@ -307,11 +309,11 @@ class PastedSecret:
         builder = StateGraph(MessagesState).add_node("bot", lambda _: {"messages": [("ai", "ok")]})
         self.graph = builder.add_edge(START, "bot").compile(self.saver)
         self.thread_id = "t"
-        for text in ("My walrus is ill", f"My key is {SECRET}"):
-            self.say(text)
+        self.say(f"My walrus is ill, {SECRET}")
+        self.say([{"type": "text", "text": f"My key is {SECRET}"}, PHOTO])
 
-    def say(self, text):
-        self.graph.invoke({"messages": [text]}, self._config(), durability="sync")
+    def say(self, content):
+        self.graph.invoke({"messages": [("user", content)]}, self._config(), durability="sync")
 
     def texts(self):
         return [message.text for message in self.graph.get_state(self._config()).values["messages"]]
@@ -337,7 +339,8 @@ def removal_of_a_secret_crashes(scene):
         else:
             chat.saver.delete_thread("t")
         chat.say("More")
-        assert chat.texts()[::2] == ["My walrus is ill", "My key is [removed]", "More"]
+        assert chat.texts()[::2] == ["My walrus is ill, [removed]", "My key is [removed]", "More"]
+        assert scene.is_stored("photo.png")
         assert not scene.is_stored(SECRET)
 
 
