@@ -36,6 +36,8 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.attacks.table",
     "frameworks.conftest",  # Only inside the fixtures that run the quickstarts.
     "frameworks.frozen_threads",
+    "frameworks.lifecycle.application",
+    "frameworks.lifecycle.life",
     "frameworks.manual.test_quickstart",
     "frameworks.quickstarts",
     "frameworks.races.conversations",
@@ -62,6 +64,7 @@ MAY_IMPORT_OTHER_SDKS = {
     "frameworks.test_google",
     "frameworks.test_google_importing",
     "frameworks.test_layout",
+    "frameworks.test_lifecycle",
     "frameworks.test_limits",
     "frameworks.test_listing_session",
     "frameworks.test_model_replies",
