@@ -458,7 +458,7 @@ def _describe_erasures(repeated: Repeated | None) -> str:
     skipped = {
         "that this data does not need, or has already": repeated.already_erased,
         "of agents that this data does not have": repeated.unknown_agent,
-        "of the threads named above": repeated.spared,
+        "that would have emptied the threads named above, or their copies": repeated.spared,
     }
     reasons = [f"\n  {count} {reason}" for reason, count in skipped.items() if count]
     return (
