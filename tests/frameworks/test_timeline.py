@@ -96,7 +96,7 @@ def test_a_copy_has_the_times_of_its_source_and_no_origin(statehouse, bot, postg
     for trace in (first, confirmed, provenance.trace(statehouse, WORDS, memory="faq/returns")):
         assert (entries(trace), trace.origins, reasons(trace)) == (TIMELINE, (), ["imported"])
         assert trace.is_only_imported
-        assert trace.stop_notice == "Stop after about 20 noes in a row."
+        assert trace.stop_notice == "You can stop once you have answered no 20 times in a row."
         assert not any(question.may_be_source for question in trace.questions)
         assert all(bot.was_serving("eve", PLANTED, item.time) for item in trace.timeline[:2])
         eve, *told = csv.DictReader(trace.to_csv().splitlines())

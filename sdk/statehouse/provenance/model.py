@@ -595,7 +595,7 @@ class Counts(Model):
     def __str__(self) -> str:
         text = f"{self.confirmed:,} confirmed"
         if self.matched:
-            text += f" ({self.matched:,} only by the words)"
+            text += f" ({self.matched:,} by an exact match)"
         text += f", {self.rejected:,} rejected, {self.unchecked:,} unchecked"
         if self.guessed:
             text += f"; {self.guessed:,} of the verdicts guessed by a judge"
@@ -683,12 +683,12 @@ class Trace(Model):
     def stop_notice(self) -> str:
         """When to stop answering the questions. Show it with them."""
         marked = sum(question.may_be_source for question in self.questions)
-        rule = f"Stop after about {NOES_TO_STOP} noes in a row"
+        rule = f"You can stop once you have answered no {NOES_TO_STOP} times in a row"
         if self.counts.guessed and not self.counts.unchecked:
             rule = "You confirm guesses in the repair's preview, so you can stop"
-        if not self.origins:  # Then no question is marked.
+        if not marked:
             return f"{rule}."
-        return f'{rule}, once no question is marked "may be the source" (now: {marked:,}).'
+        return f'{rule}. First answer all questions marked "may be the source" ({marked:,} left).'
 
     @property
     def tools_notice(self) -> str:

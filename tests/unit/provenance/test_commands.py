@@ -114,7 +114,7 @@ def test_questions_lead_to_the_origin_and_the_repair_uses_their_answers(reworded
 
     note = id_before(">>Owns a kettle, and", ctl("trace", *start, "--all").out)
     assert (
-        "6 confirmed (2 only by the words)" in ctl("trace", *start, "--verdict", f"{note}=yes").out
+        "6 confirmed (2 by an exact match)" in ctl("trace", *start, "--verdict", f"{note}=yes").out
     )
     repair = ("memory", "repair", *start, "--statement", "Bring the receipt.")
     note = id_before(", it may lose another fact", ctl(*repair, "--dry-run").out)
@@ -184,7 +184,7 @@ def test_the_output_says_how_to_answer_and_when_to_stop(app, ctl, monkeypatch):
     app.turn("ada", read=["faq/limit"], say="It is 1000 dollars.", write=notes)
     out = ctl("trace", "ada", *TEXT).out
     assert len(re.findall(r"^  [0-9a-f]{8}  ", out, re.MULTILINE)) == 25
-    for part in ("The claim: It is 1000 dollars.", "--verdict ID=no", "20 noes", "--dry-run"):
+    for part in ("The claim: It is 1000 dollars.", "--verdict ID=no", "no 20 times", "--dry-run"):
         assert part in out
 
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n" * 20 + "q\n"))

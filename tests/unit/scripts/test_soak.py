@@ -64,6 +64,21 @@ def test_a_failed_randomized_test_is_reported_with_its_seed(soak, tmp_path, monk
     assert part.violations[0].startswith(f"reproduce: TEST_SEED={seeds[0]} python -m pytest")
 
 
+def test_the_report_has_the_seed_of_each_fuzz_target(soak, tmp_path, monkeypatch):
+    seeds = {}
+
+    def run(*arguments):
+        if arguments[0] == "-c":
+            return "codec frames", 0
+        _, _, target, _, seeds[target] = arguments
+        return "a crash", 1
+
+    monkeypatch.setattr(soak, "_run", run)
+    part = soak.run_part("fuzz", tmp_path, 60, random.Random(1))
+    text = soak.format_report(soak.build_report({"fuzz": part}, 5))
+    assert f"seeds: {seeds['codec']} for codec, {seeds['frames']} for frames" in text
+
+
 def test_low_coverage_is_a_violation(soak):
     part = soak.Part(minutes=10, counts=soak.Counter(faults=39, operations=100_000))
     assert soak.coverage_violations("chaos", part) == [
