@@ -157,6 +157,8 @@ A_DAY = step(Site.wait, DAY)
 SLEEP, SLIP = step(Site.advance_all, 5 * DAY), step(Site.advance_all, 6 * DAY)
 FIFTY_MINUTES = step(Site.wait, 50 * MINUTE)
 SHORT_WAKE = [SLEEP, WRITE, FIFTY_MINUTES]
+# A virtual machine that is suspended whenever it is idle.
+NAP = [step(Site.advance_all, 10 * MINUTE), WRITE, step(Site.wait, 20 * MINUTE)]
 BUSY_WEEKS = [step(Site.wait, 20 * DAY), WRITE]
 ALL, NOTHING = {"thread", "history"}, set()
 JUMPED, FUTURE, SKEW = "the date has jumped ahead", "the last commit is dated", "those of a quorum"
@@ -219,6 +221,35 @@ def test_what_an_accident_deletes(on_site, name):
         assert fault in status.expiry_fault if fault else not status.expiry_fault
         if name == "all start ahead":
             assert status.retention_pass_age_s < DAY
+
+    on_site(scenario)
+
+
+async def _nap_for_two_hours(site):
+    for take_step in NAP * 4:
+        await take_step(site)
+        await site.delete_by_age()
+
+
+def test_a_host_that_only_naps_trims_what_is_old_enough(on_site):
+    async def scenario(site):
+        await site.wait(30 * DAY - 3 * HOUR)
+        await _nap_for_two_hours(site)
+        assert await site.survivors() == ALL
+        await _nap_for_two_hours(site)
+        assert "history" not in await site.survivors()
+
+    on_site(scenario)
+
+
+def test_a_nap_does_not_use_up_the_hour_of_a_wrong_step(on_site):
+    async def scenario(site):
+        await site.wait(27 * DAY)
+        await _nap_for_two_hours(site)
+        for take_step in [SLIP, WRITE, *NAP * 2]:
+            await take_step(site)
+            await site.delete_by_age()
+        assert await site.survivors() == ALL
 
     on_site(scenario)
 

@@ -56,6 +56,16 @@ class _Record(msgspec.Struct):
     correction: _Correction | None
 
 
+def _is_believed_after_sleep(length_us: int, age_with_sleeps_us: int) -> bool:
+    """Whether retention may rely on a jump before the node has run for an hour since it."""
+    if length_us < _DISTRUST_US:
+        # If it is wrong, history goes less than an hour early. Waiting would stop retention on a
+        # virtual machine that is suspended every few minutes, which always has such a jump.
+        return True
+    # A start believes a stop of up to a week, too. A longer jump could delete far too much.
+    return length_us <= _DOWNTIME_US_MAX and age_with_sleeps_us >= _DISTRUST_US
+
+
 class ClockJumps:
     """The jumps of the last hour, and the latest one however old it is. Not thread-safe."""
 
@@ -65,7 +75,10 @@ class ClockJumps:
         self._jumps: list[Jump] = []
         """Oldest first."""
         self._doubt_began_us: int | None = None
-        """Since when this process has had a distrusted jump, moved along with each later step."""
+        """Since when this process has always distrusted some jump.
+
+        Each later step is added to it, so its distance from the present is time spent running.
+        """
         self._correction: _Correction | None = None
         """The latest one of more than a week."""
         try:
@@ -82,20 +95,20 @@ class ClockJumps:
     def before_sleep_us(self, now_us: int) -> int | None:
         """Return the time up to which a host that keeps falling asleep may trim, or else None.
 
-        Such a host always distrusts its last jump, which is its last wake. After an hour of running
-        like that, a sleep counts like a stop: it uses up the hour of the jumps before it. A jump of
-        over a week still needs its hour of running.
+        Such a host always distrusts its last wake, and has commits from the wake before. So once it
+        has run like that for an hour in total, it believes its earlier jumps sooner, in order. The
+        result is the time before the first one that it cannot believe, or before the last wake.
         """
-        jumps = list(self._recent(now_us))
         began_us = self._doubt_began_us
-        if not jumps or began_us is None or now_us - began_us < _DISTRUST_US:
+        if began_us is None or now_us - began_us < _DISTRUST_US:
             return None
+        jumps = list(self._recent(now_us))
         for jump, following in pairwise(jumps):
             own_length_us = jump.length_us - following.length_us
             age_with_sleeps_us = now_us - jump.after_us + following.length_us
-            if own_length_us > _DOWNTIME_US_MAX or age_with_sleeps_us < _DISTRUST_US:
+            if not _is_believed_after_sleep(own_length_us, age_with_sleeps_us):
                 return jump.before_us
-        return jumps[-1].before_us
+        return jumps[-1].before_us if jumps else None
 
     def record_start(self, last_commit_us: int, now_us: int) -> None:
         """Record a jump if the node starts long after its last commit, which is 0 without one."""
