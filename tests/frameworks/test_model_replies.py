@@ -96,11 +96,26 @@ def test_words_that_only_a_reply_had_have_come_up(server, run, follow):
     assert "A model wrote these words, but no step was found that stored them" in shown
 
 
-def test_the_code_is_not_blamed_if_it_passed_a_reply_to_another_call(server, run, follow):
+def test_words_that_only_an_earlier_turns_reply_had_are_not_called_absent(server, run, follow):
+    server.script = [f"It is quiet.\n{FACT}"]
+    run(first_line(server.openai()), notes="Is it good?")
+    assert "earlier turns" not in follow("Zanzibar")
+    run(first_line(server.openai()), notes="Is it cheap?")
+    assert "The model calls of earlier turns were not searched" in follow()
+
+
+@pytest.mark.parametrize("second_call", ["rewrites", "judges"])
+def test_a_step_with_two_calls_leaves_open_what_lost_the_words(server, run, follow, second_call):
     server.script, ask = [FACT, "It is quiet."], first_line(server.openai())
-    run(lambda notes: ask(ask(notes)))
+
+    def answer(notes):
+        draft = ask(notes)
+        second_reply = ask(draft)
+        return second_reply if second_call == "rewrites" else draft[:5]
+
+    run(answer)
     shown = follow()
-    assert "call 1; the model's reply had them, and a later call of the step was given" in shown
+    assert "call 1; the model's reply had them; either the step's code or one of its later" in shown
     assert f"call 2; {MODEL_LOST_THEM}" in shown
 
 
@@ -144,6 +159,13 @@ def test_a_reply_that_was_cut_off_says_so(server, run, follow, capsys, reason):
     run(first_line(models[reason]()))
     assert f"{MODEL_LOST_THEM} (stop reason: {reason})" in follow()
     assert f"[reply, stop reason: {reason}] Units from" in explain(capsys, "t", "--request")
+
+
+def test_a_reply_that_was_cut_off_after_the_words_says_so(server, run, follow):
+    server.script, server.edit = ['{"town": "Harlow", "cou'], cut_off
+    with pytest.raises(openai.LengthFinishReasonError):
+        run(server.openai().with_structured_output(Recall).invoke)
+    assert "reply had them (stop reason: length), and then the step failed" in follow()
 
 
 def test_an_invalid_tool_call_is_in_the_reply(server, run, follow, capsys):

@@ -38,7 +38,10 @@ class _Handler(BaseCallbackHandler):
 
     def __init__(self) -> None:
         self._awaiting_reply = WeakValueDictionary[UUID, PendingCalls]()
-        """What holds each running call. It is weak, as LangChain does not report every end."""
+        """The `PendingCalls` of each running call, by the call's id.
+
+        LangChain does not report the end of every call, so a strong reference could leak.
+        """
 
     def on_chat_model_start(
         self, serialized: dict[str, Any], messages: list[list[BaseMessage]], **given: Any

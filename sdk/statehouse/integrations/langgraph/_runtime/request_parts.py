@@ -110,10 +110,10 @@ def reply_parts(response: LLMResult) -> list[Part]:
 
 
 def failed_reply_parts(response: LLMResult, error: BaseException) -> list[Part]:
-    """Return what a model had replied before its call failed, given those of `on_llm_error`.
+    """Return the parts of what a model had replied before its call failed.
 
-    LangChain reports the start of a stream, and the provider's HTTP response. The headers and the
-    message of an error can quote a credential, so neither is stored.
+    `response` has the chunks that were streamed so far, or the provider's HTTP response. The
+    headers and the message of an error can quote a credential, so neither is stored.
     """
     for choice in _choices(response):
         message = choice.message

@@ -61,6 +61,9 @@ _ONLY_IN_REQUESTS: Final = (
 _ONLY_IN_REPLIES: Final = (
     "A model wrote these words, but no step was found that stored them in the thread."
 )
+_EARLIER_CALLS: Final = (
+    "The model calls of earlier turns were not searched. To search those, pick an earlier answer."
+)
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
 _NO_CALLS: Final = "This run has no recorded model call."
 _NOT_RECORDING: Final = f"{_NO_CALLS} To record them, pass record_requests=True to Python's saver."
@@ -108,6 +111,7 @@ async def follow_words(
         if position >= thread.turn_start:
             findings += await calls.calls_of(step)
         elif any(change.kind in LOSSES for change in changes) and not matcher.in_step(step):
+            # A step that took the words out and wrote them again, as in a summary, lost nothing.
             findings += await calls.calls_of_earlier(step)
         findings += changes
         if step is thread.end:
@@ -303,6 +307,8 @@ def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Ite
             yield _ONLY_IN_REPLIES
         else:
             yield _NOT_SEEN
+            if thread.turn_start > 0 and any(finding.given == "no" for finding in findings):
+                yield _EARLIER_CALLS
     elif kinds.isdisjoint(LOSSES):
         yield _NOT_REMOVED
     if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":

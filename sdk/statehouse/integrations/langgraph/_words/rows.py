@@ -126,12 +126,15 @@ def _of_reply(finding: Finding) -> str:
     """Say whether a call's reply had the words. "" if that is unknown, or they never reached it."""
     if finding.reply_had_words is None or not finding.call_had_words:
         return ""
+    remarks = []
     if finding.reply_had_words:
-        return "the model's reply had them"
-    if finding.stop_reason.startswith(INTERRUPTED):  # The application may have stopped reading.
+        verdict = "had them"
+    elif finding.stop_reason.startswith(INTERRUPTED):  # The application may have stopped reading.
         return f"the model's reply was {finding.stop_reason} before it had them"
-    verdict = "was empty" if finding.is_reply_empty else "did not have them"
-    remarks = ["only its reasoning had them"] if finding.reply else []
+    else:
+        verdict = "was empty" if finding.is_reply_empty else "did not have them"
+        if finding.reply:
+            remarks.append("only its reasoning had them")
     if finding.stop_reason.lower() not in _USUAL_STOP_REASONS:
         remarks.append(f"stop reason: {finding.stop_reason}")
     return f"the model's reply {verdict}" + (f" ({'; '.join(remarks)})" if remarks else "")
@@ -148,10 +151,10 @@ def _outcome(finding: Finding, step_count: int) -> str:
         if finding.reply_had_words:
             return f"the model's reply and {result} had them{place}"
         return f"{reply}, but {result} had them{place}"
-    if finding.reply_had_words and finding.is_given_later:
-        # That call's reply may be what lost them, so this line does not point at the step's code.
-        return f"{reply}, and a later call of the step was given them"
     if finding.reply_had_words and finding.result_had_words is False:
+        if finding.is_given_later:
+            # A record does not show whether the later call rewrote this reply, or only judged it.
+            return f"{reply}; either the step's code or one of its later calls lost them"
         return f"{reply}, but {result} did not"
     if finding.reply_had_words and finding.step.status == "failed":
         return f"{reply}, and then the step failed"
