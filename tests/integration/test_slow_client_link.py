@@ -48,6 +48,18 @@ def test_concurrent_gets(far_client, relay, agent_id):
     assert 1 <= relay.response_bytes / (count * len(VALUE)) < 1.1
 
 
+def test_a_burst_of_gets_that_are_each_small_enough_for_the_exchange(far_client, relay, agent_id):
+    count, value = 16, VALUE[:100_000]
+    far_client.put(agent_id, "k", value)
+    relay.response_bytes_per_s = count * len(value) / DOWNLOAD_S
+    with ThreadPoolExecutor(count) as pool:
+        values = list(pool.map(lambda _: far_client.get(agent_id, "k"), range(count)))
+    # Its reply follows those to any repeated gets, so that the relay has counted them.
+    assert far_client.get(agent_id, "missing") is None
+    assert values == [value] * count
+    assert 1 <= relay.response_bytes / (count * len(value)) < 1.1
+
+
 def test_get_many(far_client, relay, agent_id):
     keys = ["a", "b", "c"]
     for key in keys:

@@ -51,13 +51,16 @@ class _NodeChannel(NodeChannel):
     async def call_on_exchange(
         self, field: str, request: Any, timeout_s: float, limit_s: float
     ) -> Any:
-        # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
         exchange = self.preferred_exchange()
         if exchange is not None and not exchange.ended:
-            return exchange.call(field, request, timeout_s, allows_large_reply=self.is_fast)
+            return exchange.call(
+                field, request, timeout_s, limit_s, allows_large_reply=self.is_fast
+            )
         exchange = signal_safety.call(self.exchange)
         try:
-            return exchange.call(field, request, timeout_s, allows_large_reply=self.is_fast)
+            return exchange.call(
+                field, request, timeout_s, limit_s, allows_large_reply=self.is_fast
+            )
         except framing.ExchangeClosed:
             if exchange.error is None:
                 raise

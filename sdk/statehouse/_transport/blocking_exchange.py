@@ -3,6 +3,7 @@
 import queue
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from itertools import count
@@ -36,6 +37,9 @@ class Exchange:
         # Reentrant, because the garbage collector may close the exchange from any thread.
         self._lock = threading.RLock()
         self._pending: dict[int, _PendingCall] = {}
+        """The calls in flight, oldest first."""
+        self._last_progress_s = 0.0
+        """When a call last got its reply while it was the oldest in flight."""
         self.members_checksum = 0
         self.ended = False
         self.is_stalled = False
@@ -51,9 +55,18 @@ class Exchange:
         return start(self._messages(), metadata=metadata)
 
     def call(
-        self, field: str, request: Any, timeout_s: float, *, allows_large_reply: bool = True
+        self,
+        field: str,
+        request: Any,
+        timeout_s: float,
+        limit_s: float = 0.0,
+        *,
+        allows_large_reply: bool = True,
     ) -> state.Reply:
         """Make a call and return its reply. `field` is one of FIELDS.
+
+        As in `AsyncExchange.call`, the timeout restarts whenever the oldest call in flight gets its
+        reply, up to `limit_s` in all.
 
         Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that arrives
         after a timeout is dropped.
@@ -69,15 +82,27 @@ class Exchange:
             self._pending[call_id] = pending
             self._outgoing.put(encoded)
         try:
-            is_done = pending.done.acquire(timeout=timeout_s)
+            is_done = self._wait(pending, timeout_s, limit_s)
         finally:
-            self._pending.pop(call_id, None)
+            if pending.reply is None:
+                with self._lock:
+                    self._pending.pop(call_id, None)
         if pending.reply is not None:
             return pending.reply
         if is_done:
             raise framing.ReplyLost(self.error)
         self.is_stalled = True
         raise TimeoutError
+
+    def _wait(self, pending: _PendingCall, timeout_s: float, limit_s: float) -> bool:
+        """Wait until the call is done, and return False if it times out first."""
+        deadline_s = time.monotonic() + limit_s
+        wait_s = timeout_s
+        while not pending.done.acquire(timeout=wait_s):
+            wait_s = min(self._last_progress_s + timeout_s, deadline_s) - time.monotonic()
+            if wait_s <= 0:
+                return False
+        return True
 
     def end_if_idle(self) -> None:
         """End the stream unless calls are in flight."""
@@ -139,7 +164,11 @@ class Exchange:
         """Deliver replies from the deserializer, which saves a thread switch over iterating."""
         response = state.ExchangeResponse.FromString(message)
         self.members_checksum, self.is_stalled = response.members_checksum, False
+        with self._lock:
+            oldest_id = next(iter(self._pending), None)
         for reply in response.replies:
+            if reply.id == oldest_id:
+                self._last_progress_s = time.monotonic()
             pending = self._pending.pop(reply.id, None)
             if pending is not None:
                 pending.reply = reply

@@ -92,9 +92,9 @@ def exchange(wire):
 class Caller(threading.Thread):
     """One call in its own thread. `result` is its reply or error."""
 
-    def __init__(self, exchange, key="k", timeout_s=60.0):
+    def __init__(self, exchange, key="k", timeout_s=60.0, limit_s=0.0):
         super().__init__()
-        self._call = lambda: exchange.call("get", state.GetRequest(key=key), timeout_s)
+        self._call = lambda: exchange.call("get", state.GetRequest(key=key), timeout_s, limit_s)
         before = len(exchange._pending)
         self.start()
         while len(exchange._pending) == before and self.is_alive():
@@ -173,6 +173,18 @@ class TestOneStream:
         assert isinstance(late_caller.end(), TimeoutError)
         wire.reply(call.id, 12345)
         assert isinstance(late_caller.result, TimeoutError)
+
+    def test_stuck_call_times_out_although_later_calls_get_replies(self, wire, exchange):
+        stuck = Caller(exchange, timeout_s=0.2, limit_s=600.0)
+
+        def has_ended_after_another_reply():
+            later = Caller(exchange)
+            wire.reply(wire.take()[-1].id)
+            later.end()
+            return not stuck.is_alive()
+
+        eventually(has_ended_after_another_reply)
+        assert isinstance(stuck.end(), TimeoutError)
 
     @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, None], ids=str)
     def test_stream_end_fails_every_call(self, wire, exchange, code):

@@ -5,11 +5,14 @@ from collections.abc import Callable
 
 from statehouse_proto.v2 import state_pb2
 
-from statehouse_server.core import limits
 from statehouse_server.core.model import Committed
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.wire import commits
 
+_BATCH_BYTES_MAX = 128 * 1024
+"""Replies to reads share a message only up to this size. A client sees only whole messages, so on a
+slow link it would take a long one for silence: 1 MB needs 4 s at 2 Mbit/s.
+"""
 _COMMITTED_BYTES_MAX = 1024 * 1024
 """The size after which no more commit replies are added to a message."""
 _VERSION_BYTES, _RESULT_BYTES = 40, 160
@@ -73,7 +76,7 @@ class Replies:
         parts, size_bytes = [message], len(message)
         while self._encoded:
             reply_bytes = len(self._encoded[0])
-            if count and size_bytes + reply_bytes > limits.MESSAGE_BYTES_MAX:
+            if count and size_bytes + reply_bytes > _BATCH_BYTES_MAX:
                 break
             # Encoded messages of repeated fields may be concatenated.
             parts.append(self._encoded.popleft())

@@ -209,6 +209,19 @@ def test_a_reply_above_the_limit_of_its_call_needs_its_own_rpc(tmp_path):
     run(scenario)
 
 
+def test_replies_of_100_kb_do_not_share_a_message(tmp_path):
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            await stream.round_trip(commit(1, bytes(100_000)))
+            call_ids = range(2, 10)
+            await stream.send(*map(get, call_ids))
+            for _ in call_ids:
+                (reply,) = EXCHANGE.response.FromString(await stream.call.read()).replies
+                assert reply.get.ByteSize() > 100_000
+
+    run(scenario)
+
+
 def range_calls(**fields):
     agent = {"namespace": "ns", "agent_id": "a"}
     return [
