@@ -20,6 +20,7 @@ def environment(checkout: Path = ROOT) -> dict[str, str]:
         "STATEHOUSE_",
         "LANGSMITH_",
         "LANGCHAIN_",
+        "LANGGRAPH_",
         "ETCD_",
         "PG",
         "PYTHONDONTWRITEBYTECODE",

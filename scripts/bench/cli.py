@@ -49,6 +49,7 @@ SECTIONS: Final = {
     "trace": "the time of tracing a wrong answer among 10,000 threads of one turn",
     "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
     "age": "what grows with a deployment's age and size, beside PostgreSQL with pgvector",
+    "deep_agent": "loads of a deep agent's long thread; `age` runs it too",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
@@ -70,7 +71,10 @@ OPTIONAL: Final = (
     "chat_history",
     "importing",
     "age",
+    "deep_agent",
 )
+COMPANIONS: Final = {"saturation": "follower_reads", "age": "deep_agent"}
+"""The section that another one runs too. It can also be measured and saved alone."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -107,6 +111,7 @@ def _parser() -> argparse.ArgumentParser:
         help="memories, scan: keep the built stores here, and reuse them",
     )
     option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
+    option("--release", metavar="COMMIT", help="age, deep_agent: also measure this commit")
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
     option("--show", action="store_true", help="only print the saved results, with every row")
@@ -168,8 +173,9 @@ def main(arguments: list[str]) -> int:
         pages.update(ROOT)
         return 0
     names = list(requested_names)
-    if "saturation" in names and "follower_reads" not in names:
-        names.append("follower_reads")
+    for name, companion in COMPANIONS.items():
+        if name in names and companion not in names:
+            names.append(companion)
     if arguments[len(requested_names) :] == ["--show"]:
         return _show(names)
     names = names or [name for name in SECTIONS if name not in OPTIONAL]

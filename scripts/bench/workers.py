@@ -11,7 +11,7 @@ import pkgutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import chain, count
 from pathlib import Path
@@ -35,10 +35,11 @@ _load_ids = count()
 class Worker:
     """A client process, which imports the Statehouse of the checkout `release`."""
 
-    def __init__(self, release: Path = ROOT) -> None:
+    def __init__(self, release: Path = ROOT, variables: Mapping[str, str] | None = None) -> None:
+        """`variables` are added to its environment."""
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__],
-            env=checkout.environment(release),
+            env={**checkout.environment(release), **(variables or {})},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,7 +1,6 @@
 """The oldest versions that Statehouse accepts in a bot, laid over this environment's."""
 
 import operator
-import os
 import subprocess
 import sys
 from importlib import import_module
@@ -19,27 +18,13 @@ from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing import Server
 
-from scripts.environment import ROOT, install_tool
+from scripts.environment import ROOT
 from statehouse import Statehouse, conversations, provenance
+from tests.frameworks.oldest_support import OLDEST, run_with
 
 pytestmark = pytest.mark.slow
 
-OLDEST = {
-    "langgraph": "1.2.0",
-    "langgraph-checkpoint": "4.1.1",
-    "grpcio": "1.76.0",
-    "protobuf": "5.29.1",  # 5.29.0 was withdrawn.
-}
 THREAD = {"configurable": {"thread_id": "t", "user_id": "ada"}}
-
-
-def run_with(versions, *arguments):
-    """Run Python with these versions of packages. The nodes that it starts get them too."""
-    paths = [str(install_tool(f"{name}=={pin}", "--no-deps")) for name, pin in versions.items()]
-    paths += filter(None, [os.environ.get("PYTHONPATH")])
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
-    command = [sys.executable, "-P", *arguments]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200)
 
 
 def test_the_pins_are_the_declared_lower_bounds():

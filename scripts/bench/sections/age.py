@@ -3,7 +3,6 @@
 A time is the CPU time of the application and the server together, on one server of each system.
 """
 
-import argparse
 import os
 import re
 import shutil
@@ -14,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 from uuid import uuid4
@@ -57,25 +57,15 @@ class Dimension(NamedTuple):
     title: str
     add: str
     """The method of `Application` that grows it."""
-    sizes: tuple[int, int]
-    quick_sizes: tuple[int, int]
+    sizes: tuple[int, ...]
+    quick_sizes: tuple[int, ...]
     calls: Mapping[str, str]
     """The name of each row, by the method that it measures."""
+    target: Target | None = None
+    """For each of those calls, at the largest size."""
 
 
 DIMENSIONS: Final = (
-    Dimension(
-        "Deep agent after {:,} turns",
-        "add_turns",
-        (10, 150),
-        (3, 12),
-        {
-            "get_state": "`get_state`",
-            "history": "ten states of history",
-            "filtered_history": "history filtered by `step`",
-            "turn": "a turn",
-        },
-    ),
     Dimension("{:,} files", "add_files", (100, 3000), (50, 300), {"ls": "deepagents' `ls`"}),
     Dimension(
         "{:,} memories of a user",
@@ -92,7 +82,6 @@ DIMENSIONS: Final = (
         {"search_all_users": "a search of all"},
     ),
 )
-AT_MOST_TWICE_POSTGRESQL: Final = ("get_state", "history", "turn")
 
 
 class System(NamedTuple):
@@ -104,12 +93,6 @@ class System(NamedTuple):
 
 Releases = Mapping[str, Path]
 """The checkouts of Statehouse to measure, by column."""
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--release", metavar="COMMIT", help="age: also measure the Statehouse of this commit"
-    )
 
 
 def _releases(run: Run) -> Releases:
@@ -136,6 +119,13 @@ def _find_postgresql(run: Run) -> str | None:
     return str(program)
 
 
+def find_systems(run: Run) -> tuple[Releases, str | None]:
+    """Return the releases to measure, and PostgreSQL's program if it is to be compared."""
+    if sys.platform != "linux":
+        raise SkippedError("it reads its measurements from /proc")
+    return _releases(run), _find_postgresql(run)
+
+
 def _node(run: Run, release: Path, clock_offset_s: int = 0) -> SingleNode:
     node = SingleNode(run.directory / uuid4().hex[:8])
     node.variables = {"PYTHONPATH": checkout.environment(release)["PYTHONPATH"]}
@@ -144,10 +134,14 @@ def _node(run: Run, release: Path, clock_offset_s: int = 0) -> SingleNode:
 
 
 @contextmanager
-def _started(
-    run: Run, releases: Releases, postgres: str | None = None, clock_offset_s: int = 0
+def started(
+    run: Run,
+    releases: Releases,
+    postgres: str | None = None,
+    clock_offset_s: int = 0,
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[dict[str, System]]:
-    """Start each system with new data and a new application."""
+    """Start each system with new data and a new application, which gets these `variables`."""
     servers: dict[str, Server] = {
         name: _node(run, release, clock_offset_s) for name, release in releases.items()
     }
@@ -157,7 +151,9 @@ def _started(
     with ExitStack() as stack:
         for server in servers.values():
             stack.enter_context(server)
-        processes = [stack.enter_context(Worker(releases.get(name, ROOT))) for name in servers]
+        processes = [
+            stack.enter_context(Worker(releases.get(name, ROOT), variables)) for name in servers
+        ]
         yield {
             name: System(server, Load([process], application, server.endpoint()))
             for (name, server), process in zip(servers.items(), processes, strict=True)
@@ -205,10 +201,11 @@ def _cold_calls(
     return run.paired(samplers, at_full_load=True)
 
 
-def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
-    young, old = dimension.quick_sizes if run.quick else dimension.sizes
+def grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
+    """Add data up to each of a dimension's sizes, and measure its calls there."""
+    sizes = dimension.quick_sizes if run.quick else dimension.sizes
     rows: dict[str, list[Row]] = {method: [] for method in dimension.calls}
-    for start, size in ((0, young), (young, old)):
+    for start, size in pairwise((0, *sizes)):
         title = dimension.title.format(size)
         log(title)
         _call_all(systems, "connect")
@@ -216,10 +213,9 @@ def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iter
         _settle(systems)
         for method, name in dimension.calls.items():
             samples = _cold_calls(run, systems, method)
-            is_bounded = size == old and method in AT_MOST_TWICE_POSTGRESQL
-            target = Target(2, POSTGRESQL) if is_bounded else None
+            target = dimension.target if size == sizes[-1] else None
             rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"], target))
-            if method == "ls" and size == old:
+            if method == "ls" and size == sizes[-1]:
                 target = Target(2 * size * FILE_BYTES / 1e6)
                 rows[method].append(Row(f"{title}: what it receives", "MB", samples["MB"], target))
     for of_method in rows.values():
@@ -230,9 +226,9 @@ def _calls(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
     *others, users = DIMENSIONS
     # A search of all namespaces must not find the other dimensions' data.
     for dimensions in (others, [users]):
-        with _started(run, releases, postgres) as systems:
+        with started(run, releases, postgres) as systems:
             for dimension in dimensions:
-                yield from _grow(run, systems, dimension)
+                yield from grow(run, systems, dimension)
 
 
 def _memory_mib(systems: Mapping[str, System]) -> Samples:
@@ -241,7 +237,7 @@ def _memory_mib(systems: Mapping[str, System]) -> Samples:
 
 def _worker_memory(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
     young, old = (3, 20) if run.quick else (30, 3000)
-    with _started(run, releases, postgres) as systems:
+    with started(run, releases, postgres) as systems:
         _call_all(systems, "connect", "default", True)
         _call_all(systems, "add_customers", 0, young)
         first = _memory_mib(systems)
@@ -261,7 +257,7 @@ def _trace(run: Run, releases: Releases) -> Iterator[Row]:
     log(f"removing {count:,} threads")
     # So few hours are no jump of the date, after which a node would delay its retention.
     offset_s = -3 * int(KEPT_HISTORY.total_seconds())
-    with _started(run, releases, clock_offset_s=offset_s) as systems:
+    with started(run, releases, clock_offset_s=offset_s) as systems:
         _call_all(systems, "connect")
         _call_all(systems, "add_removed_threads", count)
         for server, _ in systems.values():
@@ -343,9 +339,7 @@ def _erasure_log(run: Run, releases: Releases) -> Iterator[Row]:
 
 
 def measure(run: Run) -> Iterator[Row]:
-    if sys.platform != "linux":
-        raise SkippedError("it reads its measurements from /proc")
-    releases, postgres = _releases(run), _find_postgresql(run)
+    releases, postgres = find_systems(run)
     yield from _calls(run, releases, postgres)
     yield from _worker_memory(run, releases, postgres)
     yield from _trace(run, releases)
