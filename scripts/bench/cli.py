@@ -77,6 +77,12 @@ COMPANIONS: Final = {"saturation": "follower_reads", "age": "deep_agent"}
 """The section that another one runs too. It can also be measured and saved alone."""
 
 
+def _commit(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError("the commit is empty; is a shell variable unset?")
+    return text
+
+
 def _parser() -> argparse.ArgumentParser:
     sections = [
         f"  {name:<15}{summary}{' (optional)' if name in OPTIONAL else ''}"
@@ -111,7 +117,7 @@ def _parser() -> argparse.ArgumentParser:
         help="memories, scan: keep the built stores here, and reuse them",
     )
     option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
-    option("--release", metavar="COMMIT", help="age, deep_agent: also measure this commit")
+    option("--release", type=_commit, metavar="COMMIT", help="age, deep_agent: measure it too")
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
     option("--show", action="store_true", help="only print the saved results, with every row")
