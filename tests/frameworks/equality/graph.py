@@ -31,11 +31,12 @@ class Graph:
         self.pauses = {}
         self._numbers, self._failed_turns = count(), set()
         self._frequencies = {"log": rng.choice([3, 6]), "files": rng.choice([2, 3, 50, 50])}
-        self._subgraph = rng.choice([None, None, "subgraph", "subgraph with memory"])
+        self._subgraph_kind = rng.choice([None, None, "subgraph", "subgraph with memory"])
+        self.subgraph = self._build_subgraph()
         self.compiled = self._build()
 
     def __str__(self):
-        return f"snapshot frequencies {self._frequencies}, {self._subgraph or 'no subgraph'}"
+        return f"snapshot frequencies {self._frequencies}, {self._subgraph_kind or 'no subgraph'}"
 
     def update(self, *channels):
         """Return an update that adds a unique item to each of these channels."""
@@ -61,8 +62,8 @@ class Graph:
         for name, node in (("work", self._work), ("answer", self._answer)):
             builder.add_node(name, node).add_edge(START, name)
         last = "answer"
-        if self._subgraph:
-            builder.add_node("delegate", self._build_subgraph()).add_edge("answer", "delegate")
+        if self._subgraph_kind:
+            builder.add_node("delegate", self.subgraph).add_edge("answer", "delegate")
             last = "delegate"
         builder.add_node("idle", _idle)
         for name in (last, "idle"):
@@ -78,7 +79,7 @@ class Graph:
             return self.update("drafts") if "files" in state.get("plan", ()) else {}
 
         builder = StateGraph(State).add_node(draft).add_edge(START, "draft")
-        return builder.compile(checkpointer=self._subgraph == "subgraph with memory" or None)
+        return builder.compile(checkpointer=self._subgraph_kind == "subgraph with memory" or None)
 
     async def _work(self, state):
         plan = state.get("plan", ())

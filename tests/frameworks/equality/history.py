@@ -11,6 +11,7 @@ import random
 from contextlib import suppress
 from unittest.mock import patch
 
+from langgraph._internal._constants import CONFIG_KEY_CHECKPOINTER
 from langgraph.types import Command
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -214,11 +215,16 @@ class History:
                 with suppress(LostValueError):
                     actual = await self._state(saver, _on_thread(self._thread, checkpoint))
                 if actual is not None or _id_of(checkpoint) not in self._may_be_lost:
-                    assert actual == expected, f"a {name} saver differs at {checkpoint}"
+                    assert actual == expected, f"{name} at {checkpoint}:\n{actual}\n{expected}"
 
     async def _state(self, saver, config):
         """Return the state at a checkpoint, or None if the saver does not have it."""
-        state = await self._app(saver).aget_state(config)
+        app = self._app(saver)
+        if _namespace_of(config):
+            # Through the root graph, LangGraph 1.2.0 would not rebuild a subgraph's delta channels.
+            app = self._graph.subgraph.copy({"checkpointer": saver})
+            config = {"configurable": config["configurable"] | {CONFIG_KEY_CHECKPOINTER: saver}}
+        state = await app.aget_state(config)
         return View.of(state) if state.created_at else None
 
     def _checkpoints(self):
