@@ -85,7 +85,8 @@ LOAD_BYTES_MAX: Final = 100_000_000
 
 AFTER_FAILED_RUN: Final = (
     "Continue from the latest checkpoint. If a run failed with this error, roll it back with"
-    " delete_for_runs before you repeat it: a subgraph with its own memory may have its input"
+    " delete_for_runs before you repeat it, because a subgraph with its own memory may already"
+    " have stored the run's input"
 )
 """The advice if a checkpoint that a run builds on is gone. Its other graphs may have committed."""
 
