@@ -119,8 +119,10 @@ def fail_beside_a_rollback(client, app, monkeypatch, *, text, rolled_back):
 
 
 @pytest.mark.parametrize("make", [with_deltas, with_subgraph_call])
-def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, monkeypatch, make):
-    saver = StatehouseSaver(client, erase_on_delete=True)
+def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, saver, monkeypatch, make):
+    def is_stored(text):
+        return any(text in repr(row.value) for row in client.scan_prefix("t", "langgraph/write/"))
+
     app = make(saver)
     say(app, "one", "two")
     history, checkpoints = list(app.get_state_history(THREAD)), list(saver.list(THREAD))
@@ -131,9 +133,9 @@ def test_a_turn_that_failed_beside_a_rollback_blocks_no_other(client, monkeypatc
     assert list(app.get_state_history(THREAD)) == history
 
     # What the failed turn has left is deleted only with its own run.
-    assert is_in_history(client, "my secret")
+    assert is_stored("my secret")
     saver.delete_for_runs(["failed"])
-    assert not is_in_history(client, "my secret")
+    assert not is_stored("my secret")
     assert list(saver.list(THREAD)) == checkpoints
 
 
