@@ -34,7 +34,7 @@ from tests.frameworks import conversation_data as data
 from tests.frameworks import frozen_support as support
 from tests.frameworks import frozen_threads as threads
 from tests.frameworks import session_data, upgrade_run
-from tests.frameworks.model_requests_support import RULES, recorded, say, texts_of
+from tests.frameworks.model_requests_support import RULES, recorded, recorded_replies, say, texts_of
 from tests.frameworks.official_databases import Target
 
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
@@ -138,6 +138,15 @@ def test_recorded_requests_are_read_and_continued(url, capsys):
         [f"It is Friday.\n{RULES}", "Which dessert?"],
         [f"It is Sunday.\n{RULES}", "And to drink?"],
     ]
+
+
+@pytest.mark.parametrize("url", frozen.releases_since("0.14.0"), indirect=True)
+def test_recorded_replies_are_the_answers_that_the_bot_gave(url):
+    with Statehouse(url, "requests") as client:
+        state = threads.recording_bot(client, "Sunday").get_state(data.config("t"))
+        answers = [message.text for message in state.values["messages"][1::2]]
+        assert len(answers) >= 2
+        assert [reply["content"] for reply in recorded_replies(client)] == answers
 
 
 @pytest.mark.parametrize("url", frozen.releases_since("0.12.0"), indirect=True)
