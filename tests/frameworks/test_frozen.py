@@ -146,7 +146,7 @@ def test_recorded_replies_are_the_answers_that_the_bot_gave(url):
         state = threads.recording_bot(client, "Sunday").get_state(data.config("t"))
         answers = [message.text for message in state.values["messages"][1::2]]
         assert len(answers) >= 2
-        assert [reply["content"] for reply in recorded_replies(client)] == answers
+        assert [reply.message.text for reply in recorded_replies(client)] == answers
 
 
 @pytest.mark.parametrize("url", frozen.releases_since("0.12.0"), indirect=True)
