@@ -19,7 +19,8 @@ def blocking_stacks():
 
 @pytest.mark.parametrize("seed", seeds_of("test_life_of_a_deployment", fresh=3))
 def test_life_of_a_deployment(tmp_path, seed):
-    with ShiftedNode(tmp_path) as node, Life(node, seed) as life:
+    # The end of a retention pass is logged only at that level.
+    with ShiftedNode(tmp_path, "--log-level", "debug") as node, Life(node, seed) as life:
         try:
             life.run(STEP_COUNT)
         finally:

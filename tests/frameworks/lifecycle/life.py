@@ -242,7 +242,8 @@ class Life:
         self._history = list(history)
         self._go_back_to(point)
         self._check()
-        self._wait_for_retention()
+        if is_older_than_retention or "--at" in options:  # Otherwise no pass is due.
+            self._wait_for_retention()
 
     def _go_back_to(self, point):
         """Change the model to a point, without what has been erased since."""
@@ -257,8 +258,7 @@ class Life:
             self._end_rollbacks()
 
     def _wait_for_retention(self):
-        retention = self._app.client.retention
-        eventually(lambda: not retention.preview(max_age=RETENTION).versions)
+        self._node.wait_for_log("Retention finished a pass")
 
     def _export_erasures(self):
         options = self._random.choice([[], ["--incremental"]])
