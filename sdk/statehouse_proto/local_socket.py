@@ -34,7 +34,9 @@ def connect(directory: Path, timeout_s: float) -> tuple[socket.socket, frames.He
     path = os.fsdecode((directory / ADDRESS_FILE).read_bytes())
     # After a reboot, another user may have recreated the temporary directory. This user's own is
     # safe too, and differs from the directory's on a mount that shows one owner for all files.
-    trusted_users = (directory_owner(directory), os.geteuid())
+    trusted_users = {directory_owner(directory)}
+    if hasattr(os, "geteuid"):  # Windows has none.
+        trusted_users.add(os.geteuid())
     if "\0" in path or os.lstat(os.path.dirname(path)).st_uid not in trusted_users:
         raise ConnectionRefusedError(f"{path} belongs to another user")
     connection = unix_socket.create()
