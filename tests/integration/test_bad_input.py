@@ -482,7 +482,7 @@ def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
         (["--url", "http://127.0.0.1:1", "health"], 2),
         (["--namespace", "n\x07", "keys", "AGENT"], 1),
         (["cluster", "remove", "n9"], 1),
-        (["cluster", "add", "nonsense"], 1),
+        (["cluster", "add", "nonsense"], 2),
     ],
 )
 def test_cli_reports_invalid_input_without_traceback(

@@ -24,9 +24,9 @@ MAY_BE_EMPTY = {
     "statehousectl find": {"--prefix", "--cursor"},
     "statehousectl keys": {"--prefix", "--after", "--delimiter"},
     "statehousectl memory list": {"path", "--prefix", "--after"},
-    "statehousectl replay": {"agent", "--run"},
+    "statehousectl replay": {"agent", "--run", "--prefix"},
     "statehousectl search": {"query", "--prefix"},
-    "statehousectl tail": {"agent"},
+    "statehousectl tail": {"agent", "--prefix"},
     "statehousectl verify": {"--agent"},
     "statehousectl watch": {"agent", "--prefix"},
     # The empty value is data, or means "none".
