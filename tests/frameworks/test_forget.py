@@ -50,7 +50,6 @@ from statehouse import (
 )
 from statehouse import _memories as memories
 from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
-from tests.frameworks.pruning_support import old_erasing_prune
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.markers import contains_marker, random_letters
 from tests.helpers.secure_cluster import SecureCluster
@@ -429,7 +428,7 @@ def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
     assert not client.tooling.attribute_history({"langfuse_user_id": attribute_value(user)})
     Chat("c", client).delete()
     StatehouseSaver(client).delete_thread("deleted")
-    old_erasing_prune(client, "pruned")
+    StatehouseSaver(client, erase_on_delete=True).prune(["pruned"])
     assert names(plan_of(client, f"user_id={user}"), "selected") == ["chat/c", "deleted", "pruned"]
 
 
