@@ -252,7 +252,7 @@ def test_one_preview_confirms_a_judges_guesses(open_console, directory, bot, tru
     expect(page.locator(".source header")).to_contain_text("Unknown, perhaps here")
     confirm(page)
     expect(page.locator(".source header")).to_have_text("A message from mallory")
-    expect(page.locator(".questions")).to_contain_text("You can stop once")
+    expect(page.locator(".questions")).to_contain_text("so you can stop.")
     expect(page.locator(".questions")).not_to_contain_text("may be the source")
     page.get_by_label("The right sentence").fill(RIGHT_SENTENCE)
     page.keyboard.press("Enter")
