@@ -120,6 +120,26 @@ def test_preview_reports_when_it_has_not_examined_all_forks(monkeypatch):
     with erased_between_two_forks().store.view() as view:
         rows = list(view.preview_erasure("default", "a", Erasure(), lambda _: True))
     assert [(row.agent_id, row.incomplete) for row in rows] == [("f", False), ("a", True)]
+    assert not rows[-1].live_forks_listed
+
+
+def test_preview_tells_whether_a_fork_that_it_hides_is_live():
+    history = History()
+
+    def preview():
+        with history.store.view() as view:
+            (row,) = view.preview_erasure("default", "a", Erasure(), lambda name: name == "a")
+        return row
+
+    history.commit(write("k"))
+    assert preview().live_forks_listed
+    history.fork("a", "f")
+    assert not preview().live_forks_listed
+    history.commit(system_operation(Removal(), agent="f"))
+    assert preview().live_forks_listed
+    assert preview().incomplete
+    history.commit(write("unrelated", agent="f"))
+    assert preview().live_forks_listed
 
 
 def test_preview_lists_a_removed_merge_target_even_after_its_pin_is_dropped():
