@@ -41,6 +41,8 @@ class SimulatedDisk:
         """It is an older copy that has taken the place of its original."""
         self.is_rejected = False
         """Startup was rejected, so no process is started with this disk again."""
+        self.largest_flush_bytes = 0
+        """The most that one flush has added to the journal."""
         self._node = node
         self._world = world
         self._options = world.options
@@ -82,6 +84,7 @@ class SimulatedDisk:
         copy.files.take_over(self.files)
         copy.machine.store.take_over(self.machine.store)
         copy.uuid = self.uuid
+        copy.largest_flush_bytes = self.largest_flush_bytes
         return copy
 
     def usage(self) -> list[tuple[str, int, int]]:
@@ -90,7 +93,10 @@ class SimulatedDisk:
         segment_bytes_max = self._options.segment_bytes + bounds.entry_bytes_max
         # Entries kept for a follower remain until the log grows again and triggers a compaction.
         held_bytes = bounds.journal_bytes_held_max + bounds.journal_bytes_retained_max
-        log_bytes = held_bytes + 3 * segment_bytes_max
+        # A flush goes into one segment, and the last segment is never dropped. A node that catches
+        # up flushes many entries at once, and keeps them if no entry follows.
+        last_segment_bytes_max = self._options.segment_bytes + self.largest_flush_bytes
+        log_bytes = max(held_bytes + 3 * segment_bytes_max, last_segment_bytes_max)
         return [
             ("received snapshots", self.files.used_bytes(DATA / "incoming"), 0),
             ("offered snapshots", self.files.used_bytes(DATA / "outgoing"), 0),
@@ -104,12 +110,23 @@ class SimulatedDisk:
 
 
 class CountingJournal(Journal):
-    """A journal that reports truncation and compaction to the coverage counters."""
+    """A journal that counts truncations and compactions, and measures its flushes."""
 
-    def __init__(self, world: Environment, directory: Path, files: Any, **options: Any) -> None:
+    def __init__(
+        self, world: Environment, disk: SimulatedDisk, directory: Path, files: Any, **options: Any
+    ) -> None:
+        self._simulated_disk = disk
         self._cover = world.cover
         sizes = {"segment_bytes": world.options.segment_bytes, "cache_bytes": 100_000}
         super().__init__(directory, files, **sizes, **options)
+
+    def flush(self) -> None:
+        if not self._pending:  # Most flushes are empty, and measuring them would slow the run.
+            super().flush()
+            return
+        disk, before = self._simulated_disk, self.bytes_retained
+        super().flush()
+        disk.largest_flush_bytes = max(disk.largest_flush_bytes, self.bytes_retained - before)
 
     def compact_to(self, index: int) -> None:
         before = self.first_index

@@ -195,7 +195,7 @@ class SimulatedNode:
             self.machine,
             disk.files,
             self.report,
-            partial(CountingJournal, world),
+            partial(CountingJournal, world, disk),
             boot_id=f"{world.random.getrandbits(64):016x}",
         )
         world.checker.started(self.disk_id, journal.term, journal.vote)
