@@ -283,7 +283,9 @@ def test_an_honest_cluster_raises_no_alarm(secure, loan, witness, capsys):
 
         secure.join()
         members.remove(admin, secure.nodes[0].name)
-    url = secure.nodes[-1].client_address
+        url = secure.nodes[-1].client_address
+        # `verify` checks the members that this node knows, and the removal needed only a majority.
+        eventually(lambda: len(admin.cluster.status(url).members) == len(secure.nodes) - 1)
     assert witness("--url", url)["appended"]
     logs = "".join(node.log.read_text() for node in secure.nodes)
     for method in ("Initialize", "TransferLeadership", "AddMember", "RemoveMember"):
