@@ -28,6 +28,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT), *(str(ROOT / name) for name in ("cluster", "statehouse", "sdk"))]
 
+from scripts.environment import use_project_environment  # noqa: E402
+
+use_project_environment()
+
 from tests.simulation.known_seeds import seed_of  # noqa: E402
 from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402
 from tests.simulation.options import WORKLOADS, draw  # noqa: E402
