@@ -1,9 +1,10 @@
-"""Without a claim, `update_state` beside a turn leaves the same thread as on PostgreSQL.
+"""Without a claim, an update or an edit beside a turn leaves the same thread as on PostgreSQL.
 
-The result can surprise: a `DeltaChannel` replays all writes of a checkpoint, so the update may
-appear in the turn's branch. That is why the explorer's model leaves this overlap out.
+The result can surprise: a `DeltaChannel` replays all writes of a checkpoint, so their message may
+appear in the turn's branch. That is why the explorer's model leaves these overlaps out.
 """
 
+import asyncio
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -16,9 +17,9 @@ from tests.frameworks.langgraph_support import THREAD
 from tests.frameworks.races.threads import StoppedError, graph_of
 
 
-async def ask(app, number):
+async def ask(app, number, config=THREAD):
     question = HumanMessage(f":q{number}", id=f"question {number}")
-    return await app.ainvoke({"messages": [question]}, THREAD, durability="sync")
+    return await app.ainvoke({"messages": [question]}, config, durability="sync")
 
 
 async def update_during_turn(kind, saver, other_saver, checkpoints):
@@ -58,3 +59,51 @@ async def test_an_update_during_a_turn(statehouse, postgres_database, kind, chec
             expected = await update_during_turn(kind, official, other, checkpoints)
     saver, other_saver = StatehouseSaver(statehouse), StatehouseSaver(statehouse)
     assert await update_during_turn(kind, saver, other_saver, checkpoints) == expected
+
+
+async def turn_during_edit(saver, other_saver, *, prune=False):
+    """Edit the second question, and take a turn between the edit's first checkpoint and its writes.
+
+    Returns:
+        The ids of the messages that the turn returned, that the thread has after those writes, that
+        the edit returned, and that the thread has at the end.
+    """
+    app = graph_of("delta").copy({"checkpointer": saver})
+    other_app = graph_of("delta").copy({"checkpointer": other_saver})
+    await ask(app, 1)
+    after_first_turn = (await app.aget_state(THREAD)).config
+    await ask(app, 2)
+    await ask(app, 3)
+    put, put_writes, states = saver.aput, saver.aput_writes, []
+    turn_ended = asyncio.Event()
+
+    async def put_and_take_turn(*arguments):
+        config = await put(*arguments)
+        if not turn_ended.is_set():
+            if prune:
+                await other_saver.aprune([THREAD["configurable"]["thread_id"]])
+            states.append(await ask(other_app, 4))
+            turn_ended.set()
+        return config
+
+    async def put_writes_after_turn(*arguments):
+        await turn_ended.wait()
+        await put_writes(*arguments)
+        if len(states) == 1:
+            states.append((await other_app.aget_state(THREAD)).values)
+
+    with patch.multiple(saver, aput=put_and_take_turn, aput_writes=put_writes_after_turn):
+        states.append(await ask(app, 5, after_first_turn))
+    states.append((await other_app.aget_state(THREAD)).values)
+    return [[message.id for message in values["messages"]] for values in states]
+
+
+@pytest.mark.parametrize("prune", [False, True])
+async def test_a_turn_during_an_edit(statehouse, postgres_database, prune):
+    async with AsyncPostgresSaver.from_conn_string(postgres_database) as official:
+        await official.setup()
+        async with AsyncPostgresSaver.from_conn_string(postgres_database) as other:
+            expected = await turn_during_edit(official, other)
+    assert expected[1][2:] == ["question 5", "question 4", "answer to question 4"]
+    saver, other_saver = StatehouseSaver(statehouse), StatehouseSaver(statehouse)
+    assert await turn_during_edit(saver, other_saver, prune=prune) == expected
