@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 _THREADS: Final = Path("/proc/self/task")
+_STATUS: Final = Path("/proc/self/status")
 _MACOS_OPEN_MAX: Final = 10_240
 
 
@@ -52,17 +53,24 @@ def has_child_in_group(group: int) -> bool:
     return False
 
 
-def thread_names() -> list[str] | None:
-    """Return the names of all threads, including native ones. None outside Linux."""
+def thread_ids() -> set[int]:
+    """Return the native ids of the threads, including those of C libraries. Empty outside Linux.
+
+    The listing is not atomic: it can miss threads while one starts or exits.
+    """
     try:
-        threads = list(_THREADS.iterdir())
+        return {int(thread.name) for thread in _THREADS.iterdir()}
     except OSError:
-        return None
-    names = []
-    for thread in threads:
-        with suppress(OSError):  # It has just exited.
-            names.append((thread / "comm").read_text().rstrip())
-    return names
+        return set()
+
+
+def thread_count() -> int | None:
+    """Return the exact number of threads, including those of C libraries. None outside Linux."""
+    with suppress(OSError):
+        for line in _STATUS.read_bytes().splitlines():
+            if line.startswith(b"Threads:"):
+                return int(line.split()[1])
+    return None
 
 
 def return_free_memory() -> None:

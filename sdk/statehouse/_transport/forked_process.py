@@ -5,7 +5,7 @@ import time
 import weakref
 from typing import Any, Final
 
-from statehouse_platform.process import thread_names
+from statehouse_platform.process import thread_count, thread_ids
 
 from statehouse.errors import ForkedProcessError
 
@@ -18,13 +18,16 @@ _SHUTDOWN_S_MAX: Final = 1.0
 """How long gRPC may take to stop its threads after its last channel is closed."""
 _SHUTDOWN_S_TYPICAL: Final = 0.25
 """How long to wait for that on systems that do not list threads."""
-_THREAD_NAME_PREFIXES: Final = ("event_engine", "grpc_", "lifeguard")
+_earlier_threads: Final[set[int]] = set()
+"""The ids of the threads that ran before the first channel was opened, such as NumPy's."""
 _last_closed_s = float("-inf")
 """When an object last stopped using gRPC."""
 
 
 def opened(user: Any) -> None:
     """Register `user` as using gRPC until it is `closed` or garbage-collected."""
+    if not _earlier_threads:
+        _earlier_threads.update(thread_ids())
     if user not in _users:
         weakref.finalize(user, _record_close).atexit = False
     _users.add(user)
@@ -63,16 +66,23 @@ def _before_fork() -> None:
 
 
 def _has_threads() -> bool:
-    """Return whether gRPC may have threads in this process."""
-    names = thread_names()
-    if names is None:
+    """Return whether gRPC may have threads in this process.
+
+    Every thread that has started since the first channel was opened counts, because names do not
+    tell. grpcio's Python threads have default names, and the thread that shuts gRPC down has its
+    creator's name until it first runs.
+    """
+    total = thread_count()
+    if total is None:
         return time.monotonic() < _last_closed_s + _SHUTDOWN_S_TYPICAL
-    return any(name.startswith(_THREAD_NAME_PREFIXES) for name in names)
+    # Compare with the count, so that a thread that the listing misses only prolongs the wait.
+    return total > len(thread_ids() & _earlier_threads)
 
 
 def _after_fork() -> None:
     global _grpc_unusable
     _grpc_unusable = _grpc_unusable or len(_users) > 0
+    _earlier_threads.clear()
 
 
 if hasattr(os, "register_at_fork"):

@@ -68,7 +68,10 @@ def _start_named_thread(function: Callable[[], object], name: str) -> None:
 def call(function: Callable[[], Result]) -> Result:
     """Return the result of a function, which runs to its end even if the caller is interrupted."""
     outcomes: Outcomes[Result] = Outcomes()
-    if try_in_helper(lambda: outcomes.put_from(function)):
+    # The helper lets go of the function before it answers. Otherwise a client that the caller has
+    # dropped would stay open until the helper runs again, which may be after a fork.
+    pending = [function]
+    if try_in_helper(lambda: outcomes.put_from(lambda: pending.pop()())):
         return outcomes.get()
     return function()
 

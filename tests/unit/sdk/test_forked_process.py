@@ -4,10 +4,10 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import pytest
-from statehouse._transport import forked_process
+from statehouse._transport import forked_process, signal_safety
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse_platform import process
 
@@ -102,17 +102,27 @@ def test_client_imports_on_platforms_without_fork():
 
 
 @pytest.mark.parametrize("closes", [True, False])
-def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
-    """gRPC stops its threads in the background after its last use, holding locks meanwhile."""
-    (tmp_path / "7").mkdir()
-    comm = tmp_path / "7" / "comm"
-    comm.write_text("event_engine\n")
-    monkeypatch.setattr(process, "_THREADS", tmp_path)
-    monkeypatch.setattr(forked_process, "_SHUTDOWN_S_MAX", 60)
+@pytest.mark.parametrize("name", ["event_engine", "python", None])
+def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes, name):
+    """gRPC stops in the background, and holds locks meanwhile.
+
+    A thread that has just started has its creator's name, or is missing from the listing (None).
+    """
+    threads, status = tmp_path / "task", tmp_path / "status"
+    status.write_text("Name:\tpython\nThreads:\t2\n")
+    monkeypatch.setattr(process, "_STATUS", status)
+    of_another_library, of_grpc = threads / "9000001", threads / "9000002"
+    of_another_library.mkdir(parents=True)
+    monkeypatch.setattr(process, "_THREADS", threads)
+    monkeypatch.setattr(forked_process, "_SHUTDOWN_S_MAX", 120)
     monkeypatch.setattr(forked_process, "_users", WeakSet())
+    monkeypatch.setattr(forked_process, "_earlier_threads", set())
     monkeypatch.setattr(forked_process, "_last_closed_s", float("-inf"))
     exchange = Exchange.__new__(Exchange)
     forked_process.opened(exchange)
+    if name is not None:
+        of_grpc.mkdir()
+        (of_grpc / "comm").write_text(name)
     if closes:
         forked_process.closed(exchange)
     else:
@@ -121,5 +131,27 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
         future = pool.submit(forked_process._before_fork)
         with pytest.raises(TimeoutError):
             future.result(0.05)
-        comm.write_text("python\n")
+        (tmp_path / "later").write_text("Name:\tpython\nThreads:\t1\n")
+        (tmp_path / "later").replace(status)
         future.result(60)
+
+
+def test_a_helper_thread_that_has_answered_does_not_keep_the_client_open(monkeypatch):
+    unfinished = []
+
+    def run_and_linger(function):
+        unfinished.append(function)
+        function()
+        return True
+
+    class Client:
+        def ask(self):
+            return "answer"
+
+    monkeypatch.setattr(signal_safety, "try_in_helper", run_and_linger)
+    client = Client()
+    reference = ref(client)
+    answer = signal_safety.call(client.ask)
+    del client
+    assert answer == "answer"
+    assert reference() is None
