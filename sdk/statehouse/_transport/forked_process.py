@@ -1,8 +1,11 @@
 """Prevents the use of gRPC in a process that was forked while a client was open."""
 
 import os
+import sys
+import threading
 import time
 import weakref
+from types import FrameType
 from typing import Any, Final
 
 from statehouse_platform.process import thread_count, thread_ids
@@ -68,21 +71,53 @@ def _before_fork() -> None:
 def _has_threads() -> bool:
     """Return whether gRPC may have threads in this process.
 
-    Every thread that has started since the first channel was opened counts, because names do not
-    tell. grpcio's Python threads have default names, and the thread that shuts gRPC down has its
-    creator's name until it first runs.
+    Names do not tell: grpcio's Python threads have default names, and the thread that shuts gRPC
+    down has its creator's name until it first runs. So every thread counts, unless it is older than
+    the first channel or runs the application's code.
     """
+    unrelated = _earlier_threads | _application_threads()
     total = thread_count()
     if total is None:
         return time.monotonic() < _last_closed_s + _SHUTDOWN_S_TYPICAL
     # Compare with the count, so that a thread that the listing misses only prolongs the wait.
-    return total > len(thread_ids() & _earlier_threads)
+    return total > len(thread_ids() & unrelated)
+
+
+def _application_threads() -> set[int]:
+    """Return the native ids of the Python threads that run a function of the application.
+
+    Such a thread may never exit. If a fork waited for it, the thread could open a client meanwhile,
+    and the child could then not use gRPC.
+    """
+    # Keep no frame in a variable: it would form a cycle, and could keep a channel alive.
+    packages = {ident: _package_of_target(frame) for ident, frame in sys._current_frames().items()}
+    native_ids = set()
+    for thread in threading.enumerate():
+        if thread.ident is None or thread.native_id is None:
+            continue  # It is still starting.
+        if packages.get(thread.ident) not in (None, "grpc", "statehouse"):
+            native_ids.add(thread.native_id)
+    return native_ids
+
+
+def _package_of_target(frame: FrameType | None) -> str | None:
+    """Return the package of the outermost function on a stack, apart from those of `threading`.
+
+    Returns None for a thread that is starting or exiting, or whose function is written in C.
+    """
+    outermost = None
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != "threading":
+            outermost = package
+        frame = frame.f_back
+    return outermost
 
 
 def _after_fork() -> None:
     global _grpc_unusable
     _grpc_unusable = _grpc_unusable or len(_users) > 0
-    _earlier_threads.clear()
+    _earlier_threads.clear()  # Those were the parent's ids.
 
 
 if hasattr(os, "register_at_fork"):

@@ -71,7 +71,11 @@ def call(function: Callable[[], Result]) -> Result:
     # The helper lets go of the function before it answers. Otherwise a client that the caller has
     # dropped would stay open until the helper runs again, which may be after a fork.
     pending = [function]
-    if try_in_helper(lambda: outcomes.put_from(lambda: pending.pop()())):
+
+    def call_and_release() -> Result:
+        return pending.pop()()
+
+    if try_in_helper(lambda: outcomes.put_from(call_and_release)):
         return outcomes.get()
     return function()
 

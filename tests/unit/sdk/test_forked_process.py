@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from weakref import WeakSet, ref
 
@@ -86,6 +87,30 @@ def test_closing_an_inherited_client_is_harmless(external_url):
 )
 def test_new_client_works_if_none_was_open(external_url, before):
     assert run(external_url, before, "put(Statehouse(url)) > 0") == ["True"]
+
+
+def test_fork_does_not_wait_for_a_thread_of_the_application(external_url):
+    """If it did, that thread could open a client meanwhile. Here it would wait for an hour."""
+    before = """
+import threading
+from statehouse._transport import forked_process
+forked_process._SHUTDOWN_S_MAX = 3600
+with Statehouse(url) as client:
+    client.list_keys('a')
+    threading.Thread(target=lambda: threading.Event().wait(), daemon=True).start()
+"""
+    assert run(external_url, before, "put(Statehouse(url)) > 0") == ["True"]
+
+
+def test_a_thread_of_the_client_does_not_count_as_the_applications():
+    flag = signal_safety.Flag()
+    helper = threading.Thread(target=flag.wait, args=(60,))
+    helper.start()
+    native_ids = forked_process._application_threads()
+    flag.set()
+    helper.join()
+    assert threading.get_native_id() in native_ids
+    assert helper.native_id not in native_ids
 
 
 def test_a_client_not_used_before_the_fork_works_on_both_sides(external_url):
