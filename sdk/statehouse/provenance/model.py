@@ -33,8 +33,8 @@ GapReason = Literal[
 ]
 
 SCOPE: Final = (
-    "A trace follows recorded reads, and searches the threads for the words and the confirmed"
-    " sentences. It misses a thread that has the fact only in other words, if no read leads there."
+    "A trace finds threads that contain your phrase or a confirmed sentence, and threads with a"
+    " recorded read of the fact. It misses a thread that got the fact another way and reworded it."
 )
 """What holds for every trace. Show it with the result."""
 NOES_TO_STOP: Final = 20
