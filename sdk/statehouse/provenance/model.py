@@ -34,7 +34,7 @@ GapReason = Literal[
 
 SCOPE: Final = (
     "A trace finds threads that contain your phrase or a confirmed sentence, and threads with a"
-    " recorded read of the fact. It misses a thread that got the fact another way and reworded it."
+    " recorded read of the fact. Without such a read, it misses a thread that uses other words."
 )
 """What holds for every trace. Show it with the result."""
 NOES_TO_STOP: Final = 20
