@@ -217,7 +217,9 @@ def test_a_deep_agents_model_sees_the_correction(saver):
     say(agent, "Returns?")
     assert correct_threads(agent, ["t"], FIX) == CORRECTED
     say(agent, "Sure?")
-    assert [message.text for message in prompts[1][1:]] == ["Returns?", "30 days", "Sure?"]
+    # Newer releases of deepagents send no system message by default.
+    texts = [message.text for message in prompts[1] if message.type != "system"]
+    assert texts == ["Returns?", "30 days", "Sure?"]
 
 
 def test_bad_arguments_are_rejected(saver):

@@ -369,7 +369,7 @@ def test_the_console_shows_what_the_model_gets_after_a_summary(client, page, bro
     calls = [[("fetch", {"url": f"page-{number}", "lines": 60})] for number in range(14)]
     agent.invoke(task(*calls), CONFIG)
     shown = get(browser, link_in(page("/selection", id="t"), "the messages that follow"))
-    _system, summary, *kept = model.contexts[-1]
+    summary, *kept = [message for message in model.contexts[-1] if message.type != "system"]
     assert shown.startswith(f"user: {summary.text}")
     results = [message.text.split()[0] for message in kept if message.type == "tool"]
     assert re.findall(r"tool fetch: (\S+)", shown) == results
