@@ -4,7 +4,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 SUBAGENT_METADATA: Final = frozenset(
-    {"lc_agent_name", "ls_agent_type", "lc_tool_call_id", "tool_call_id"}
+    {
+        "lc_agent_name",
+        "ls_agent_type",
+        "lc_tool_call_id",
+        "lc_subagent_tool_call_id",
+        "tool_call_id",
+    }
 )
 """In a subgraph, these say which subagent runs and which tool call started it. As labels, they
 would name a thread after its subagents, and make it overflow after about 30 calls."""
