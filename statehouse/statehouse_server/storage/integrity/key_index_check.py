@@ -203,9 +203,24 @@ def _is_latest(rows: Rows, key: bytes, row: bytes | None, last: int) -> bool:
     return is_same and is_trimmed(newest[1]) and next_removal(rows, agent_of(key), commit_ts) > 0
 
 
+def with_committed_kind(rows: Rows, key: bytes, latest: Latest) -> Latest:
+    """Returns a `LATEST` row with the kind that its event has, so that the two can be compared.
+
+    They differ if a restore to an earlier commit rebuilt the row from a trimmed version. That
+    only happens to the key of a removed agent, and the trimmed record still has the kind.
+    """
+    version, commit_ts, kind, time_us = latest
+    if kind != codec.TRIMMED or not next_removal(rows, agent_of(key), commit_ts):
+        return latest
+    record = rows.get(Table.RECORDS, record_key(key, commit_ts, version))
+    if record is None or not is_trimmed(record):
+        return latest
+    return version, commit_ts, codec.record_summary(record)[0], time_us
+
+
 def _was_written_later(rows: Rows, key: bytes, latest: Latest, last: int) -> bool:
     """Whether a commit after `last` has written the version that a `LATEST` row describes."""
-    version, commit_ts, kind, _ = latest
+    version, commit_ts, kind, _ = with_committed_kind(rows, key, latest)
     if is_past_head(rows, commit_ts, last):
         return False
     event = rows.get(Table.EVENTS, u64(commit_ts))

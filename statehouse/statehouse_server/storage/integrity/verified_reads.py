@@ -45,7 +45,11 @@ from statehouse_server.storage.integrity.generation_check import (
     WrongGenerationError,
 )
 from statehouse_server.storage.integrity.head_links import require_link
-from statehouse_server.storage.integrity.key_index_check import LOOKUP_ROWS, is_indexed
+from statehouse_server.storage.integrity.key_index_check import (
+    LOOKUP_ROWS,
+    is_indexed,
+    with_committed_kind,
+)
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
 from statehouse_server.storage.integrity.stored_head import is_past_head
 from statehouse_server.storage.integrity.verification import Verification, is_value_gone
@@ -335,7 +339,9 @@ class ReadVerifier:
         # For a key that was written after this view, the read looks at the records instead.
         if latest is None or latest[1] <= self._last:
             self._check_is_newest(key, latest)
-        if latest is not None and not self._was_committed(key, latest):
+        if latest is None:
+            return
+        if not self._was_committed(key, with_committed_kind(self._rows, key, latest)):
             fault = f"version {latest[0]} of key {{}} is not what was committed"
             raise self._found_in_key(key, min(latest[1], self._last), fault)
 

@@ -19,7 +19,15 @@ from statehouse_server.core.apply.retention.watermarks import (
 from statehouse_server.core.apply.timers import decode_ttl
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.generations import decode_agent
-from statehouse_server.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
+from statehouse_server.core.keys import (
+    META_STATE,
+    Table,
+    agent_key,
+    agent_of,
+    latest_key,
+    names,
+    u64,
+)
 from statehouse_server.core.model import Action, Expiration, Metadata, Submission
 from statehouse_server.recovery import commits
 from statehouse_server.storage.database import Database
@@ -27,6 +35,7 @@ from statehouse_server.storage.files.point_in_time import restart_ttls, rewind
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
+from tests.helpers.chain import check_chain
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import (
     START_US,
@@ -37,6 +46,7 @@ from tests.oracle.writing import (
     system_operation,
     write,
 )
+from tests.unit.storage.timed_history import History
 
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
@@ -428,6 +438,24 @@ def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
     with rewound(tmp_path, 4) as restored:
         state, _, faults, *_ = visible_state(restored.store)
     assert ([name for name, records in state.items() if records], faults) == (["b"], [])
+
+
+def test_trimmed_key_of_a_removed_agent_passes_verified_reads(tmp_path):
+    """The rollback rebuilds the index row of k from a trimmed version whose event is kept."""
+    with closing(OnRocksDB(tmp_path)) as store:
+        history = History(store)
+        history.commit(system_operation(system_records.Rule("a", versions=1)))
+        fork_point = history.commit(write("inherited"))
+        history.commit(system_operation(system_records.Fork("a", fork_point), agent="fork"))
+        history.commit(write("k"), write("keeps the event", agent="b"))
+        history.commit(system_operation(system_records.Removal()))
+        history.trim()
+        point = history.commit(write("l"))
+        history.commit(write("k"))
+    with rewound(tmp_path, point) as restored, restored.view() as view:
+        row = restored.rows.get(Table.LATEST, latest_key("default", "a", "k"))
+        assert codec.decode_latest(row)[2] == codec.TRIMMED
+        check_chain(view)
 
 
 def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
