@@ -204,10 +204,10 @@ def _is_latest(rows: Rows, key: bytes, row: bytes | None, last: int) -> bool:
 
 
 def with_committed_kind(rows: Rows, key: bytes, latest: Latest) -> Latest:
-    """Returns a `LATEST` row with the kind that its event has, so that the two can be compared.
+    """Returns a `LATEST` row in the form in which the caller can compare it with its event.
 
-    They differ if a restore to an earlier commit rebuilt the row from a trimmed version. That
-    only happens to the key of a removed agent, and the trimmed record still has the kind.
+    A restore to an earlier commit may rebuild the row of a removed agent's key from a trimmed
+    record. The row then has the kind TRIMMED, so this takes the original kind from that record.
     """
     version, commit_ts, kind, time_us = latest
     if kind != codec.TRIMMED or not next_removal(rows, agent_of(key), commit_ts):
@@ -215,7 +215,12 @@ def with_committed_kind(rows: Rows, key: bytes, latest: Latest) -> Latest:
     record = rows.get(Table.RECORDS, record_key(key, commit_ts, version))
     if record is None or not is_trimmed(record):
         return latest
-    return version, commit_ts, codec.record_summary(record)[0], time_us
+    original_kind = codec.record_summary(record)[0]
+    if original_kind == _TOMBSTONE:
+        # A delete is only trimmed together with its event. If such a row could match an event, a
+        # forged one would make a listing show a deleted key.
+        return latest
+    return version, commit_ts, original_kind, time_us
 
 
 def _was_written_later(rows: Rows, key: bytes, latest: Latest, last: int) -> bool:

@@ -441,7 +441,10 @@ def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
 
 
 def test_trimmed_key_of_a_removed_agent_passes_verified_reads(tmp_path):
-    """The rollback rebuilds the index row of k from a trimmed version whose event is kept."""
+    """The rollback rebuilds the index row of k from a trimmed version whose event is kept.
+
+    Two readers meet that row: the fork, which began before k, and the new agent of the same name.
+    """
     with closing(OnRocksDB(tmp_path)) as store:
         history = History(store)
         history.commit(system_operation(system_records.Rule("a", versions=1)))

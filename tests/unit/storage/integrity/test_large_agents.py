@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 from statehouse_server.core import codec, generations
+from statehouse_server.core.apply.retention.watermarks import trimmed_record
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
@@ -323,3 +324,25 @@ def test_erasure_of_one_customer_rejects_only_reads_that_could_see_its_keys(stor
                     list(query("default", "a", prefix=prefix))
             with pytest.raises(RequestError, match="being erased"):
                 list(view.recent_keys("default", "a", prefix, None, 4))
+
+
+def test_delete_that_is_forged_as_a_trimmed_value_is_not_listed(store):
+    submit = Writer(2).submit
+    store.commit(submit(system_operation(Fork("a", store.store.head.commit_ts), agent="fork")))
+    store.commit(submit(system_operation(Removal())))
+    key = latest_key("default", "a", "ann/old")
+    record = record_key(key, 4, 2)
+    forged = trimmed_record(store.rows.get(Table.RECORDS, record), with_digest=True)
+    store.rows.write(
+        [
+            (Table.RECORDS, record, forged),
+            (Table.LATEST, key, codec.encode_latest(2, 4, codec.TRIMMED, START_US)),
+            (Table.LIVE, key, b""),
+        ],
+        [],
+    )
+    with store.view() as view:
+        list(view.verify_agent("default", "fork"))
+        with pytest.raises(RequestError) as raised:
+            list(view.keys("default", "fork", "ann/"))
+    assert raised.value.reason is Reason.REWRITTEN
