@@ -5,14 +5,12 @@ steps are those of docs/operations/upgrades.md. The truth is what the bots were 
 """
 
 import json
-import os
 import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from unittest.mock import patch
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
@@ -38,6 +36,7 @@ from tests.frameworks.model_requests_support import (
 )
 from tests.helpers import members
 from tests.helpers.embedded import is_open
+from tests.helpers.environment import environment_with
 from tests.helpers.markers import random_letters
 from tests.helpers.serving import serving
 from tests.helpers.waiting import eventually
@@ -73,7 +72,7 @@ class Release:
 
     @contextmanager
     def for_new_nodes(self):
-        with patch.dict(os.environ, self.environment):
+        with environment_with(self.environment):
             yield
 
 

@@ -10,6 +10,7 @@ from statehouse.cli.main import run
 from statehouse.testing import LocalCluster
 
 from tests.helpers.embedded import SharedDirectory
+from tests.helpers.environment import environment_with
 
 CTL = [sys.executable, "-m", "statehouse.cli"]
 TIMEOUT_S = 120
@@ -33,7 +34,7 @@ class Shell:
         )
         with (
             mock.patch.multiple(sys, stdin=input_stream, stdout=out, stderr=err),
-            mock.patch.dict(os.environ, self.environment),
+            environment_with(self.environment),
         ):
             code = run(arguments)
         outputs = [file.buffer.getvalue().decode() for file in (out, err)]

@@ -1,8 +1,7 @@
 """LangChain.js's `createAgent`, with a tool that needs approval and a memory of each customer."""
 
-from unittest.mock import patch
-
 from tests.frameworks.applications import markdown, node_script
+from tests.helpers.environment import environment_with
 from tests.helpers.gateway import running_gateway
 
 
@@ -18,5 +17,5 @@ def resume(url, namespace, thread, code):
 
 
 def spread(url, namespace, text):
-    with patch.dict("os.environ", PLANTED_TEXT=text):
+    with environment_with({"PLANTED_TEXT": text}):
         return run(url, namespace)

@@ -6,10 +6,8 @@ See docs/testing.md#loads-against-postgresql.
 
 import asyncio
 import math
-import os
 import random
 from contextlib import suppress
-from unittest.mock import patch
 
 from langgraph._internal._constants import CONFIG_KEY_CHECKPOINTER
 from langgraph.types import Command
@@ -28,6 +26,7 @@ from tests.frameworks.equality.savers import (
 from tests.frameworks.races.node import Node
 from tests.frameworks.twins.graphs import NodeError
 from tests.frameworks.twins.threads import View
+from tests.helpers.environment import environment_with
 
 DURABILITIES = ["sync", "async", "exit"]
 PLAN_CHANCES = {"files": 0.3, "notes": 0.1, "ask": 0.25, "fail": 0.1, "overwrite": 0.03}
@@ -188,9 +187,8 @@ class History:
         """Go on with what an import from PostgreSQL stores in a new namespace."""
         await self._compare(self._checkpoints())
         namespace = f"{self._client.namespace}-imported"
-        with patch.dict(
-            os.environ, STATEHOUSE_URL=self._node.address, STATEHOUSE_NAMESPACE=namespace
-        ):
+        variables = {"STATEHOUSE_URL": self._node.address, "STATEHOUSE_NAMESPACE": namespace}
+        with environment_with(variables):
             code, output = await asyncio.to_thread(importing_support.run, self._postgres_url)
         assert code == 0, output
         self._move_to(self._client.with_options(namespace=namespace))
