@@ -31,6 +31,7 @@ from tests.frameworks.model_requests_support import (
     say,
 )
 from tests.frameworks.recipes import run_recipe
+from tests.helpers.markers import read_files
 
 DURABILITIES = (pytest.param("sync", marks=pytest.mark.slow), "async", "exit")
 
@@ -272,8 +273,7 @@ def test_no_credential_reaches_the_disk(server, tmp_path):
         for model in models:
             say(bot(saver, model, prompt=lambda: "A PLANTED PROMPT"), "Hello")
         requests = recorded(client)
-        files = [path for path in tmp_path.rglob("*") if path.is_file()]
-        on_disk = b"".join(path.read_bytes() for path in files)
+        on_disk = read_files(tmp_path)
     assert b"A PLANTED PROMPT" in on_disk
     assert b"SECRET" not in on_disk
     assert [request.withheld for request in requests] == [

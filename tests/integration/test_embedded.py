@@ -35,6 +35,7 @@ from tests.helpers.embedded import (
     program,
     run,
 )
+from tests.helpers.markers import read_files
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
@@ -259,8 +260,7 @@ class TestLifetime:
     @pytest.mark.slow
     def test_erased_value_leaves_the_disk_and_a_restored_backup_opens(self, directory, tmp_path):
         def is_on_disk():
-            files = filter(Path.is_file, directory.rglob("*"))
-            return any(secret in file.read_bytes() for file in files)
+            return secret in read_files(directory)
 
         secret, backup, restored = os.urandom(32), str(tmp_path / "backup"), tmp_path / "restored"
         with Statehouse(directory) as client:

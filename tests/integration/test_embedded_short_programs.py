@@ -4,12 +4,12 @@ import asyncio
 import os
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
 from statehouse import AsyncStatehouse, LeaseHeldError, LeaseLostError, Statehouse
 from tests.helpers.embedded import is_open, node_pid, run
+from tests.helpers.markers import read_files
 from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -37,8 +37,7 @@ def shift_clock(tmp_path, monkeypatch):
 
 
 def has_secret(directory):
-    files = filter(Path.is_file, directory.rglob("*"))
-    return any(SECRET.encode() in file.read_bytes() for file in files)
+    return SECRET.encode() in read_files(directory)
 
 
 def test_last_close_finishes_an_erasure(directory, caplog):

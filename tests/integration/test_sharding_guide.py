@@ -8,6 +8,7 @@ import pytest
 from statehouse import Statehouse
 from tests.helpers import markdown
 from tests.helpers.machines import Machines
+from tests.helpers.markers import read_files
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +35,7 @@ def history(url, namespace):
 
 def on_disk(directory, values):
     """Return the values found on disk. Matches substrings, because files are compressed."""
-    content = b"".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
+    content = read_files(directory)
     return [
         value
         for value in values
