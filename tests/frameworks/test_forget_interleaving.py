@@ -9,7 +9,6 @@ import os
 import random
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from secrets import token_hex
@@ -25,7 +24,7 @@ from statehouse.testing import LocalCluster
 
 from statehouse import ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
-from tests.helpers.markers import contains_marker
+from tests.helpers.markers import contains_marker, read_files
 from tests.helpers.waiting import eventually
 
 FIRST, LAST = map(int, os.environ.get("FENCE_SEEDS", "0-2").split("-"))
@@ -210,10 +209,7 @@ class World:
 
         values = [row.value for event in self.client.replay() for row in event.operations]
         assert {marker for marker in self.erased if marker in str(values)} == set()
-        files = b""
-        for path in directory.rglob("*"):
-            with suppress(FileNotFoundError, IsADirectoryError):
-                files += path.read_bytes() if path.is_file() else b""
+        files = read_files(directory)
         assert {marker for marker in self.erased if contains_marker(files, marker)} == set()
         return files
 

@@ -9,7 +9,6 @@ node compacts them. So the files are not searched for a user who has had a value
 
 import shutil
 import string
-from contextlib import suppress
 from datetime import timedelta
 from itertools import count
 from random import Random
@@ -22,7 +21,7 @@ from statehouse.errors import IncompleteDeletionError
 
 from tests.frameworks.lifecycle.application import Application, answer_to
 from tests.frameworks.lifecycle.model import GRAPH_KINDS, Backup, Point, State, Thread
-from tests.helpers.markers import contains_marker
+from tests.helpers.markers import contains_marker, read_files
 from tests.helpers.waiting import eventually
 
 RETENTION = timedelta(hours=2)
@@ -297,11 +296,7 @@ class Life:
         }
 
     def _read_files(self):
-        contents = []
-        for path in (self._node.directory / self._node.data).rglob("*"):
-            with suppress(FileNotFoundError, IsADirectoryError):
-                contents.append(path.read_bytes())
-        return b"".join(contents)
+        return read_files(self._node.directory / self._node.data)
 
     def _users_in(self, data):
         return {user for user, marker in self._markers.items() if contains_marker(data, marker)}
