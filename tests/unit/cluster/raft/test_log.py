@@ -132,7 +132,6 @@ def test_term_and_vote_are_durable_when_set(tmp_path):
     other.close()
 
 
-def test_library_timer_and_destroy_hooks_do_nothing(log):
+def test_library_timer_hook_does_nothing(log):
     log.onOneSecondTimer()
-    log._destroy()
     assert len(log) == 5

@@ -1,15 +1,28 @@
 """Only the audited pysyncobj is accepted, and it behaves as RaftNode assumes."""
 
+import inspect
 import re
 import socket
 from pathlib import Path
 
 import pytest
 from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.journal import MemoryJournal
+from pysyncobj.journal import Journal, MemoryJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from statehouse_cluster.raft import version_check
+
+RAFT = Path(version_check.__file__).parent
+
+
+def private_names_of_the_library():
+    """Return the private methods and attributes of the classes that we derive from."""
+    names = set()
+    for base in (SyncObj, Transport, Journal, Node):
+        names.update(dir(base))
+        if inspect.isfunction(base.__init__):
+            names.update(base.__init__.__code__.co_names)
+    return {name for name in names if name.startswith("_") and not name.endswith("__")}
 
 
 def test_the_installed_library_is_the_audited_one():
@@ -17,9 +30,23 @@ def test_the_installed_library_is_the_audited_one():
 
 
 def test_every_private_name_in_use_exists_in_the_library():
-    sources = "".join(path.read_text() for path in Path(version_check.__file__).parent.glob("*.py"))
-    used = {"_checkCommandsToApply", "_onTick", "_poller", *re.findall(r"_SyncObj__\w+", sources)}
-    assert used <= {*dir(SyncObj), *SyncObj.__init__.__code__.co_names}
+    mangled_names = re.findall(r"_SyncObj__\w+", (RAFT / "core.py").read_text())
+    used = {"_checkCommandsToApply", "_onTick", "_poller", *mangled_names}
+    assert used <= private_names_of_the_library()
+
+
+def test_only_the_adapter_names_private_members_of_the_library():
+    private_names = private_names_of_the_library()
+    modules = set()
+    for path in RAFT.parent.rglob("*.py"):
+        source = path.read_text()
+        names = private_names.intersection(re.findall(r"\w+", source))
+        if not re.search(r"^(from|import) pysyncobj", source, re.MULTILINE):
+            # Its classes derive from none of the library's, so their `self._poller` is their own.
+            names -= set(re.findall(r"self\.(\w+) = ", source))
+        if names:
+            modules.add(path)
+    assert modules == {RAFT / "core.py"}
 
 
 def test_another_version_is_rejected(monkeypatch):
