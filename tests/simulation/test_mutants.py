@@ -47,6 +47,15 @@ def test_scenario_passes_without_mutant(mutant):
     assert run_scenario(mutant) == ""
 
 
+def test_node_stops_instead_of_acknowledging_an_entry_that_is_not_synced():
+    """The simulation's own check sees each message that is sent, and would report another cause."""
+    with mutation("no flush at the end of a tick"):
+        report = Simulation(draw(0, [])).run()
+    assert report.violation == (
+        "SafetyViolationError: responses were released before the log was synced"
+    )
+
+
 @pytest.mark.parametrize("mutant", SEED_BY_MUTANT)
 @pytest.mark.slow
 def test_seed_catches_mutant(mutant):
