@@ -8,6 +8,8 @@ from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import LEVEL_MIN, Certificates
 
 HEARTBEATS_PER_ELECTION_MIN: Final = 4
+_TRANSFER_TOTAL_S: Final = 28.0
+"""Leaves time for the error to reach a client whose timeout is the default of 30 s."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +43,9 @@ class Timing:
     leader_fallback_s: float = 2.0
     """A leader steps down after this long without responses from a quorum (CheckQuorum)."""
     transfer_s: float = 2.0
-    """Timeout of a leadership transfer."""
+    """How long the target of a leadership transfer has to take over."""
+    transfer_total_s: float = _TRANSFER_TOTAL_S
+    """The limit for a transfer that first waits for the entries in flight."""
     poll_s: float = 0.02
     """The longest that the Raft thread sleeps while it is connecting to a peer."""
     status_s: float = 0.05
@@ -65,6 +69,7 @@ class Timing:
             early_election_max_s=0.3 * election_s,
             leader_fallback_s=2 * election_s,
             transfer_s=2 * election_s,
+            transfer_total_s=max(_TRANSFER_TOTAL_S, 2 * election_s),
             stall_s=5 * max(election_s, 1.0),
         )
 

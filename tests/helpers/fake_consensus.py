@@ -46,6 +46,7 @@ class FakeConsensus:
         """The names of the members that are out of disk space."""
         self.clocks_ahead = {"n2": 0.0}
         self.transferred = []
+        self.has_drained = None
         self.proposed = 0
         self.barriers = 0
         self.me = Member(settings.name, "uuid-1", "127.0.0.1:1", settings.client_address)
@@ -122,8 +123,9 @@ class FakeConsensus:
         if name != self.other.name:
             raise MembershipRejectedError(f"{name} is not a member")
 
-    def transfer(self, name):
+    def transfer(self, name, *, drain):
         self.transferred.append(name)
+        self.has_drained = drain
         self.follow(self.other)
         return self.other
 

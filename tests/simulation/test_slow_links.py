@@ -130,3 +130,78 @@ def test_prevotes_of_a_former_leader_are_no_heartbeats_even_in_pieces():
     with scripted(split=1.0) as script:
         script.network.clog({(node.host, script.leader.host) for node in script.followers})
         assert script.seconds_until(script.has_new_leader) < 5.0
+
+
+class Transfer:
+    """A leadership transfer from the first leader to the first follower."""
+
+    def __init__(self, script, *, drain):
+        self.outcome = None
+        target = script.followers[0].name
+        script.leader.requests.append(lambda raft: raft.transfer(target, self, drain=drain))
+        script.leader.wake(script.world.now)
+
+    def on_outcome(self, node, outcome):
+        self.outcome = outcome
+
+    def has_ended(self):
+        return self.outcome is not None
+
+
+def send_slowly(script, seconds):
+    """Start a write that takes this long to reach the followers."""
+    script.limit_all_links(MB / seconds)
+    request = script.clients.write(script.leader, MB)
+    script.idle(0.5)
+    return request
+
+
+def test_requested_transfer_waits_for_the_entries_in_flight():
+    with scripted() as script:
+        write = send_slowly(script, 20)
+        transfer = Transfer(script, drain=True)
+        script.idle(0.5)
+        script.clients.write(script.leader, MB)
+        assert 18.0 < script.seconds_until(script.followers[0].raft.is_ready) < 21.0
+        assert transfer.outcome.error is None
+        assert write.operation.outcome == OK
+
+
+def test_own_transfer_does_not_wait_for_the_entries_in_flight():
+    with scripted() as script:
+        send_slowly(script, 20)
+        transfer = Transfer(script, drain=False)
+        assert 2.0 <= script.seconds_until(transfer.has_ended) < 2.2
+        assert "did not take over in 2.0 s" in str(transfer.outcome.error)
+
+
+def test_requested_transfer_gives_up_before_the_default_timeout_of_a_client():
+    with scripted() as script:
+        send_slowly(script, 40)
+        transfer = Transfer(script, drain=True)
+        assert 27.0 < script.seconds_until(transfer.has_ended) < 29.0
+        assert "earlier writes were slow" in str(transfer.outcome.error)
+        script.commit(10)
+        assert script.has_kept_leader()
+
+
+@pytest.mark.parametrize("silent_after_s", [0.0, 5.0])
+def test_requested_transfer_gives_up_two_seconds_after_its_target_falls_silent(silent_after_s):
+    with scripted() as script:
+        send_slowly(script, 20)
+        transfer = Transfer(script, drain=True)
+        script.idle(silent_after_s)
+        script.network.clog({(script.followers[0].host, script.leader.host)})
+        assert 1.7 < script.seconds_until(transfer.has_ended) < 2.3
+        assert "did not respond for 2.0 s" in str(transfer.outcome.error)
+
+
+def test_slow_target_pauses_the_writes_of_a_healthy_quorum_for_only_two_seconds():
+    with scripted() as script:
+        script.network.bytes_per_s[script.leader.host, script.followers[0].host] = MB / 20
+        script.clients.write(script.leader, MB)
+        script.idle(0.01)
+        transfer = Transfer(script, drain=True)
+        assert script.seconds_until(transfer.has_ended) < 2.5
+        assert "did not take over in 2.0 s" in str(transfer.outcome.error)
+        assert script.commit(10) < 0.2

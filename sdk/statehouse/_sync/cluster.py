@@ -198,6 +198,8 @@ class Cluster(Group):
     def transfer_leadership(self, name: str | None = None) -> Leader:
         """Transfer leadership to another member.
 
+        Writes pause until it has taken over. On a slow link, that can take up to 30 s.
+
         Args:
             name: The new leader. Defaults to the most up-to-date member.
 

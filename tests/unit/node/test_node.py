@@ -201,6 +201,15 @@ def test_transfer_to_the_current_leader_succeeds(tmp_path):
     run(scenario)
 
 
+def test_requested_transfer_waits_for_the_entries_in_flight(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            await server.node.transfer("")
+            assert server.consensus.has_drained
+
+    run(scenario)
+
+
 def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
