@@ -205,3 +205,11 @@ def test_slow_target_pauses_the_writes_of_a_healthy_quorum_for_only_two_seconds(
         assert script.seconds_until(transfer.has_ended) < 2.5
         assert "did not take over in 2.0 s" in str(transfer.outcome.error)
         assert script.commit(10) < 0.2
+
+
+def test_clocks_of_the_followers_stay_known_during_a_slow_write():
+    with scripted() as script:
+        write = send_slowly(script, 25)
+        while write in script.clients.open:
+            assert len(script.leader.raft.clock_offsets()) == 2
+            script.idle(1.0)
