@@ -11,9 +11,13 @@ import weakref
 
 import pytest
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.network.connection import SEND_QUEUE_BYTES_MAX, is_connected_to_itself
+from statehouse_cluster.network.connection import (
+    SEND_QUEUE_BYTES_MAX,
+    is_connected_to_itself,
+    set_options,
+)
 from statehouse_cluster.network.handshake import encode_hello
-from statehouse_cluster.network.incoming import PENDING_MAX
+from statehouse_cluster.network.incoming import PENDING_MAX, open_listener
 from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, RateLimitedReport
 from statehouse_cluster.network.wire import (
     FRAME_BYTES_MAX,
@@ -658,3 +662,13 @@ def test_connections_and_handshakes_are_logged_at_debug_level(peers, caplog, mon
     assert f"dialing b at {second.address}" in caplog.text
     assert "raft hello from a" in caplog.text
     assert "b accepted the hello" in caplog.text
+
+
+def test_port_of_a_peer_connection_can_be_bound_by_a_later_node():
+    with open_listener("127.0.0.1", 0) as peer, socket.socket() as connection:
+        # Without this, the kernel may choose a port that other programs' connections use too.
+        connection.bind(("127.0.0.1", 0))
+        set_options(connection)
+        connection.connect(peer.getsockname())
+        with open_listener(*connection.getsockname()) as later:
+            assert later.getsockname() == connection.getsockname()
