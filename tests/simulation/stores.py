@@ -29,6 +29,9 @@ from tests.oracle.memory_store import EngineView
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.rows import MemoryRows
 
+_ROCKS_CHECKPOINT_BYTES = 200_000
+"""About the size of a real checkpoint in a run, so that a download takes several chunks."""
+
 
 class Store(StateMachine, Protocol):
     """A state machine with views, whose process can be killed."""
@@ -198,19 +201,21 @@ class RocksStore(StateStore):
         return True
 
     def checkpoint(self, directory: Path) -> None:
-        """Pack the checkpoint into one simulated file, however many files RocksDB creates."""
-        real_directory = self._path.with_suffix(".copy")
-        super().checkpoint(real_directory)
-        content = {path.name: path.read_bytes() for path in sorted(real_directory.iterdir())}
-        shutil.rmtree(real_directory)
-        _pack(self._files, directory, msgspec.msgpack.encode(content))
+        """Create a real checkpoint, and a simulated file of a fixed size that names it.
+
+        RocksDB's background threads decide which files a checkpoint has. If those were sent, their
+        size would change the number of chunks, and with it every later random choice of the run.
+        """
+        run_directory = self._path.parent
+        name = f"checkpoint-{len(list(run_directory.glob('checkpoint-*')))}"
+        super().checkpoint(run_directory / name)
+        _pack(self._files, directory, name.encode().ljust(_ROCKS_CHECKPOINT_BYTES))
 
     def install(self, directory: Path) -> None:
-        content = msgspec.msgpack.decode(_unpack(self._files, directory), type=dict[str, bytes])
+        name = _unpack(self._files, directory).rstrip().decode()
+        # Installing moves the directory, and other followers may get the same checkpoint.
         real_directory = self._path.with_suffix(".fetched")
-        real_directory.mkdir()
-        for name, data in content.items():
-            (real_directory / name).write_bytes(data)
+        shutil.copytree(self._path.parent / name, real_directory)
         super().install(real_directory)
 
     def start(self) -> None:

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse_cluster.disk.files import read_file
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core.keys import Table
 
@@ -127,3 +128,16 @@ def test_kill_loses_nothing_and_checkpoint_is_complete(stores, kind, tmp_path):
     other.install(DISK / "copy")
     assert other.head == store.head
     other.kill()
+
+
+def test_size_of_a_checkpoint_does_not_depend_on_the_files_of_rocksdb(stores):
+    memory, rocks = stores
+    for entry in random_entries(memory, Random(4), 20):
+        apply(rocks, entry)
+    rocks.checkpoint(DISK / "before")
+    # The same state in other files, as after a background flush.
+    rocks.kill()
+    rocks.start()
+    rocks.checkpoint(DISK / "after")
+    before, after = (read_file(rocks._files, DISK / name / "state") for name in ("before", "after"))
+    assert len(before) == len(after)

@@ -92,6 +92,15 @@ def test_seed_is_deterministic_across_processes():
     assert traces(first) == traces(second)
 
 
+@pytest.mark.slow
+def test_seed_that_sends_snapshots_of_the_real_rocksdb_is_deterministic():
+    options = draw(1)
+    assert options.rocksdb
+    first, *others = (Simulation(options).run() for _ in range(3))
+    assert first.coverage["snapshot connection opened"]
+    assert [other.trace for other in others] == [first.trace] * 2
+
+
 WITHOUT_CLOCKS = """
 import time
 from dataclasses import replace
