@@ -26,6 +26,16 @@ class ClockSample(NamedTuple):
         ahead_s = (self.clock_us - own_us) / 1e6 + now
         return ClockOffset(ahead_s - self.received_at, ahead_s - self.requested_at)
 
+    def improves_on(self, earlier: "ClockSample") -> bool:
+        """Whether this sample is more precise than an earlier one, or contradicts it.
+
+        A response that waited for 20 s on a slow link allows for a clock that is 20 s off. It must
+        not replace a precise sample which it agrees with.
+        """
+        new, old = self.offset(0, 0.0), earlier.offset(0, 0.0)
+        is_more_precise = new.max_s - new.min_s <= old.max_s - old.min_s
+        return is_more_precise or new.min_s > old.max_s or new.max_s < old.min_s
+
 
 class TimedRounds:
     """When recent rounds of one leader's term began."""
