@@ -133,11 +133,11 @@ def test_prevotes_of_a_former_leader_are_no_heartbeats_even_in_pieces():
 
 
 class Transfer:
-    """A leadership transfer from the first leader to the first follower."""
+    """A leadership transfer from the first leader, by default to the first follower."""
 
-    def __init__(self, script, *, drain):
+    def __init__(self, script, *, drain, is_named=True):
         self.outcome = None
-        target = script.followers[0].name
+        target = script.followers[0].name if is_named else None
         script.leader.requests.append(lambda raft: raft.transfer(target, self, drain=drain))
         script.leader.wake(script.world.now)
 
@@ -172,7 +172,7 @@ def test_own_transfer_does_not_wait_for_the_entries_in_flight():
         send_slowly(script, 20)
         transfer = Transfer(script, drain=False)
         assert 2.0 <= script.seconds_until(transfer.has_ended) < 2.2
-        assert "did not take over in 2.0 s" in str(transfer.outcome.error)
+        assert "did not catch up in 2.0 s" in str(transfer.outcome.error)
 
 
 def test_requested_transfer_gives_up_before_the_default_timeout_of_a_client():
@@ -203,8 +203,51 @@ def test_slow_target_pauses_the_writes_of_a_healthy_quorum_for_only_two_seconds(
         script.idle(0.01)
         transfer = Transfer(script, drain=True)
         assert script.seconds_until(transfer.has_ended) < 2.5
-        assert "did not take over in 2.0 s" in str(transfer.outcome.error)
+        assert "did not catch up in 2.0 s: try again without a name" in str(transfer.outcome.error)
         assert script.commit(10) < 0.2
+
+
+@pytest.mark.parametrize("faster", [0, 1])
+def test_transfer_without_a_name_goes_to_the_follower_with_the_faster_link(faster):
+    with scripted() as script:
+        script.limit_all_links(MB / 20)
+        script.network.bytes_per_s[script.leader.host, script.followers[faster].host] = MB / 10
+        script.clients.write(script.leader, MB)
+        script.idle(0.5)
+        transfer = Transfer(script, drain=True, is_named=False)
+        assert script.seconds_until(script.followers[faster].raft.is_ready) < 11.0
+        assert transfer.outcome.result == script.followers[faster].name
+
+
+@pytest.mark.parametrize("silent", [0, 1])
+def test_transfer_without_a_name_passes_over_a_silent_follower_of_an_idle_leader(silent):
+    with scripted() as script:
+        script.network.clog({(script.followers[silent].host, script.leader.host)})
+        script.idle(0.5)
+        Transfer(script, drain=True, is_named=False)
+        assert script.seconds_until(script.followers[1 - silent].raft.is_ready) < 1.0
+
+
+def test_failed_transfer_says_that_a_target_which_was_asked_may_still_take_over():
+    with scripted() as script:
+        script.network.clog({(script.leader.host, script.followers[0].host)})
+        script.idle(0.5)
+        transfer = Transfer(script, drain=True)
+        script.seconds_until(transfer.has_ended)
+        assert "did not respond for 2.0 s" in str(transfer.outcome.error)
+        assert "it may still take over" in str(transfer.outcome.error)
+
+
+def test_clocks_of_the_followers_stay_precise_behind_a_queue_of_writes():
+    with scripted() as script:
+        script.limit_all_links(MB / 10)
+        for _ in range(40):
+            last_write = script.clients.write(script.leader, MB // 20)
+            script.idle(0.1)
+        while last_write in script.clients.open:
+            offsets = script.leader.raft.clock_offsets().values()
+            assert [offset.max_s - offset.min_s < 0.5 for offset in offsets] == [True, True]
+            script.idle(1.0)
 
 
 def test_clocks_of_the_followers_stay_known_during_a_slow_write():
