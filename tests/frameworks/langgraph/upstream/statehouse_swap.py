@@ -30,6 +30,7 @@ SELECTED_VARIANTS = {
     "name": {"base", "sync-base", "async-base"},
     "conn_string": {"memory"},
     "conn_type": {"memory"},
+    "make_checkpointer": {"_checkpointer_postgres", "_checkpointer_postgres_aio"},
 }
 GRAPH_FIXTURES = {"sync_checkpointer", "async_checkpointer", "sync_store", "async_store"}
 
@@ -102,16 +103,19 @@ def pytest_load_initial_conftests():
     ]:
         for name in names:
             setattr(import_module(f"langgraph.{module}"), name, replacement)
+    # test_prune_postgres.py imports this name, which the PostgreSQL package no longer has.
+    import_module("langgraph.checkpoint.postgres.base").PRUNE_DELTA_THREADS_SQL = ""
     for connection in (psycopg.Connection, psycopg.AsyncConnection):
         connection.connect = lambda *_, **__: AdminConnection()
 
 
 def is_selected(item):
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    if PACKAGE == "langgraph" and not GRAPH_FIXTURES & parameters.keys():
+    uses_backend = GRAPH_FIXTURES & parameters.keys() or item.path.name == "test_prune_postgres.py"
+    if PACKAGE == "langgraph" and not uses_backend:
         return False
     return all(
-        parameters[name] in SELECTED_VARIANTS[name]
+        getattr(parameters[name], "__name__", parameters[name]) in SELECTED_VARIANTS[name]
         for name in SELECTED_VARIANTS.keys() & parameters.keys()
     )
 

@@ -24,9 +24,11 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     Serialized,
     delta_channels,
+    without_value,
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
+from statehouse.integrations.langgraph._saver.orphans import existing
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
     check_well_formed,
@@ -124,6 +126,7 @@ class Latest(NamedTuple):
     channels: list[Any]
     last_write_key: str
     """The highest key of any pending write, or ""."""
+    has_parent: bool
     cluster_id: str
 
 
@@ -132,7 +135,7 @@ async def read_latest(
 ) -> Latest:
     """Read a graph's latest checkpoint. The result does not depend on `cached`."""
     outer_query = [(Get(graph.thread, NEWEST), ALL_VALUES)] if graph.ns else []
-    records, channels, newest, writes, *outer = await cached_rows.read(
+    records, channels, newest, writes, last_two, *outer = await cached_rows.read(
         client,
         NO_ROWS if cached is None else cached.rows,
         [
@@ -142,12 +145,26 @@ async def read_latest(
         others=[
             (Get(graph.thread, graph.newest), ALL_VALUES),
             (Scan(graph.thread, graph.all_writes, limit=1, reverse=True), NO_VALUES),
+            (Scan(graph.thread, graph.checkpoints, limit=2, reverse=True), NO_VALUES),
             *outer_query,
         ],
     )
     await check_not_unfinished_copy(client, graph.thread, outer[0] if outer else newest)
     last_write_key = writes[0].key if writes else ""
-    return Latest(records, newest, channels, last_write_key, location_of(client).cluster_id)
+    has_parent = len(last_two) == 2 and await _has_parent(client, graph, records[0], last_two[1])
+    cluster_id = location_of(client).cluster_id
+    return Latest(records, newest, channels, last_write_key, has_parent, cluster_id)
+
+
+async def _has_parent(
+    client: AsyncStatehouse, graph: GraphKeys, record: Any, previous: Any
+) -> bool:
+    """Return whether a checkpoint's parent is stored, given the row that sorts before it."""
+    if not record.value["parent"]:
+        return False
+    key = graph.checkpoint(record.value["parent"])
+    # Only the first checkpoint of a branch has another parent, and needs a read.
+    return previous.key == key or bool(await existing(client, graph.thread, [key]))
 
 
 def decode_latest(
@@ -168,9 +185,10 @@ def decode_latest(
             check_well_formed(graph, record, name, Serialized(layout.kind, data))
             raise
         values[name], channels[name] = value, (codec.plaintext_digest(value), layout)
-    checkpoint = checkpoint_of(codec, graph, record, values, writes)
+    checkpoint = checkpoint_of(codec, graph, record, values, writes, has_parent=latest.has_parent)
     referenced = keys_of(graph, channels)
     deltas = set(delta_channels(checkpoint.metadata)).difference(values)
+    deltas |= without_value(record.value.get("channel_versions", ()), values)
     prefixes = tuple(prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name)))
     keys = [row.key for row in latest.channels if not row.key.startswith(prefixes)]
     orphaned = [key for key in keys if key not in referenced]

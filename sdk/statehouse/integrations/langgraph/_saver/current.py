@@ -64,7 +64,7 @@ async def seeds_of(
     """Read the seeds of a new checkpoint's delta channels."""
     seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
     walk = await ancestors(client, None, graph, start, channels)
-    if walk.is_broken:
+    if walk.lost:
         seeds.missing_parent = (walk.records or [start])[-1].value["parent"]
     for name, record in walk.seeds.items():
         rows = present = await channel_rows(client, graph, record, name, None)

@@ -25,7 +25,6 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     Serialized,
     StoredWrite,
-    delta_channels,
     steps_since_snapshot,
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
@@ -39,7 +38,6 @@ from statehouse.integrations.langgraph._saver.reader import (
     check_not_deleted,
     check_well_formed,
     following_rewrites,
-    lost_value_error,
     read_seed,
     sorted_writes,
     unsplit_values,
@@ -59,6 +57,11 @@ _SNAPSHOT_SETTING: Final = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
 
 _SLOW_LOAD_ANCESTORS: Final = 500
 """A load that reads more ancestors than this recommends that setting."""
+
+_RECOVERY: Final = (
+    'If the thread\'s latest state fails like this, see "Check after upgrading from 0.14.0" in'
+    " Statehouse's changelog, which says how to get the channel back or continue without it"
+)
 
 _has_recommended_snapshots: Final = threading.Event()
 
@@ -229,9 +232,12 @@ async def _walk(
     expected = steps_since_snapshot(metadata, names)
     known = {key: record for key, record in listing.records.items() if has_value(record)}
     walk = await ancestors(client, codec, graph, target, names, expected, known)
-    incomplete = set(delta_channels(metadata)).intersection(names) - walk.seeds.keys()
-    if walk.is_broken and incomplete:
-        raise lost_value_error(graph, target, f"the history of channel {min(incomplete)}")
+    if walk.lost:
+        raise LostValueError(
+            f"thread {graph.thread}: the history of channel {min(walk.lost)} of checkpoint"
+            f" {target.value['id']} was erased or trimmed, or pruned; continue from another"
+            f" checkpoint. {_RECOVERY}"
+        )
     return walk
 
 
@@ -294,7 +300,10 @@ async def _seeds(
             cached=current,
             prefetched=ahead.seed_chunks,
         )
-        seed = await following_rewrites(client, graph, record, read)
+        try:
+            seed = await following_rewrites(client, graph, record, read)
+        except LostValueError as error:
+            raise LostValueError(f"{error}. {_RECOVERY}") from error
         seeds[name] = seed.value
         chunks |= seed.chunks
     return seeds, chunks

@@ -1,6 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -60,10 +60,17 @@ class Ancestors(NamedTuple):
     """Nearest ancestor first."""
     seeds: dict[str, Any]
     """For each channel, the nearest record that has a value of it."""
-    is_broken: bool
-    """Whether the walk ended at a checkpoint that was deleted or erased."""
+    lost: set[str]
+    """The channels that need a checkpoint that was deleted or erased."""
     restored_at: dict[str, list[int]]
     """For each channel, the commits on the way that stored its seed again."""
+
+
+class _Links(NamedTuple):
+    """What other keys say about a checkpoint."""
+
+    write_rows: list[Any]
+    has_parent: bool
 
 
 class Seed(NamedTuple):
@@ -266,9 +273,9 @@ async def _read_channel(
 
 
 async def read_chunks(
-    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[Scan] = ()
+    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[tuple[Get | Scan, int]] = ()
 ) -> tuple[list[list[Any]], list[Any]]:
-    """Return the rows of each checkpoint's values, and the results of other scans.
+    """Return the rows of each checkpoint's values, and the results of other queries.
 
     It takes one request, unless there are more queries than fit in one.
 
@@ -276,19 +283,18 @@ async def read_chunks(
         TrimmedError: Retention has removed a value that a graph had at one of the checkpoints.
     """
     records = [record for _, record in matches]
-    scans = [(scan, ALL_VALUES) for scan in others]
     witnesses = [witness_query(graph, record, record.commit_ts) for graph, record in matches]
     trimmed = None
     try:
-        chunks, results = await _read_chunks(client, matches, [*scans, *witnesses])
-        if all(map(is_witness, results[len(scans) :], records)):
-            return chunks, results[: len(scans)]
+        chunks, results = await _read_chunks(client, matches, [*others, *witnesses])
+        if all(map(is_witness, results[len(others) :], records)):
+            return chunks, results[: len(others)]
     except TrimmedError as error:
         trimmed = error
     origins = await origins_of(client, [(graph, record.commit_ts) for graph, record in matches])
     if trimmed and origins == [graph for graph, _ in matches]:
         raise trimmed
-    return await _read_chunks(client, list(zip(origins, records, strict=True)), scans)
+    return await _read_chunks(client, list(zip(origins, records, strict=True)), others)
 
 
 async def _read_chunks(
@@ -335,10 +341,10 @@ async def load(
 
     async def read(record: Any) -> CheckpointTuple:
         try:
-            (rows,), (writes,) = await _read_with_writes(client, [(graph, record)])
+            (rows,), (links,) = await _read_with_links(client, [(graph, record)])
         except TrimmedError as error:
             raise lost_value_error(graph, record, "a value") from error
-        return _decode(codec, graph, record, read_channels(_RAW, graph, record, rows), writes)
+        return _decode(codec, graph, record, read_channels(_RAW, graph, record, rows), links)
 
     return await following_rewrites(client, graph, record, read)
 
@@ -353,38 +359,49 @@ async def load_first(
     batch = next(batches(matches, _size_upper_bound, operations=2, bytes_max=LOAD_BYTES_MAX))
     while True:
         try:
-            chunks, writes = await _read_with_writes(client, batch)
+            chunks, links = await _read_with_links(client, batch)
             break
         except TrimmedError:
             if len(batch) == 1:
                 # All earlier checkpoints of that graph are trimmed too.
                 return iter(()), [item for item in matches if item[0] != batch[0][0]]
             batch = batch[: len(batch) // 2]
-    return _readable(codec, batch, chunks, writes), matches[len(batch) :]
+    return _readable(codec, batch, chunks, links), matches[len(batch) :]
 
 
-async def _read_with_writes(
+async def _read_with_links(
     client: AsyncStatehouse, matches: list[Match]
-) -> tuple[list[list[Any]], list[Any]]:
-    """Return the rows of each checkpoint's values, and those of its pending writes."""
-    scans = [Scan(graph.thread, graph.writes(record.value["id"])) for graph, record in matches]
-    return await read_chunks(client, matches, scans)
+) -> tuple[list[list[Any]], list[_Links]]:
+    """Return the rows of each checkpoint's values, and its links."""
+    queries: list[tuple[Get | Scan, int]] = []
+    for graph, record in matches:
+        queries.append((Scan(graph.thread, graph.writes(record.value["id"])), ALL_VALUES))
+        if parent_id := record.value["parent"]:
+            queries.append((Get(graph.thread, graph.checkpoint(parent_id)), NO_VALUES))
+    chunks, results = await read_chunks(client, matches, queries)
+    remaining, links = iter(results), []
+    for _, record in matches:
+        write_rows = next(remaining)
+        # A result whose value was omitted has no `exists`.
+        has_parent = bool(record.value["parent"]) and getattr(next(remaining), "exists", True)
+        links.append(_Links(write_rows, has_parent))
+    return chunks, links
 
 
 def _readable(
-    codec: Codec, matches: list[Match], chunks: list[Any], write_rows: list[Any]
+    codec: Codec, matches: list[Match], chunks: list[Any], all_links: list[_Links]
 ) -> Iterator[CheckpointTuple]:
     """Decode the checkpoints, skipping those with an erased or trimmed value."""
-    for item, rows, writes in zip(matches, chunks, write_rows, strict=True):
+    for item, rows, links in zip(matches, chunks, all_links, strict=True):
         try:
             channels = read_channels(_RAW, *item, rows)
         except LostValueError:
             continue
-        yield _decode(codec, *item, channels, writes)
+        yield _decode(codec, *item, channels, links)
 
 
 def _decode(
-    codec: Codec, graph: GraphKeys, record: Any, channels: dict[str, Serialized], writes: Any
+    codec: Codec, graph: GraphKeys, record: Any, channels: dict[str, Serialized], links: _Links
 ) -> CheckpointTuple:
     values = {}
     for name, value in channels.items():
@@ -393,7 +410,8 @@ def _decode(
         except DECODING_ERRORS:
             check_well_formed(graph, record, name, value)
             raise
-    return checkpoint_of(codec, graph, record, values, ordered_writes(codec, writes))
+    writes = ordered_writes(codec, links.write_rows)
+    return checkpoint_of(codec, graph, record, values, writes, has_parent=links.has_parent)
 
 
 def _size_upper_bound(match: Match) -> int:
@@ -412,9 +430,15 @@ def lost_value_error(graph: GraphKeys, record: Any, description: str) -> LostVal
 
 
 def checkpoint_of(
-    codec: Codec, graph: GraphKeys, record: Any, channels: Mapping[str, Any], writes: list[Write]
+    codec: Codec,
+    graph: GraphKeys,
+    record: Any,
+    channels: Mapping[str, Any],
+    writes: list[Write],
+    *,
+    has_parent: bool,
 ) -> CheckpointTuple:
-    """Build LangGraph's `CheckpointTuple`."""
+    """Build LangGraph's `CheckpointTuple`. As on PostgreSQL, it names no pruned parent."""
     # The application may change what it gets, and the value of a cached row is shared.
     content: Any = encode(record.value).decoded() if isinstance(record, Row) else dict(record.value)
     del content["values"]
@@ -429,7 +453,7 @@ def checkpoint_of(
         graph.config(content["id"]),
         cast("Checkpoint", values.get(WHOLE_CHECKPOINT) or {**content, "channel_values": values}),
         cast("CheckpointMetadata", {**codec.metadata(metadata), **large_metadata}),
-        graph.config(parent_id) if parent_id else None,
+        graph.config(parent_id) if has_parent else None,
         writes,
     )
 
@@ -473,7 +497,8 @@ async def ancestors(
         if key not in prefetched:
             prefetched = await read_ancestors(client, graph, key, expected - len(records))
         if key not in prefetched:
-            return Ancestors(records, seeds, is_broken=True, restored_at=restored_at)
+            lost = await _written_before(client, codec, graph, record, remaining)
+            return Ancestors(records, seeds, lost, restored_at)
         record = prefetched[key]
         records.append(record)
         stored = record.value["values"]
@@ -483,18 +508,40 @@ async def ancestors(
             stored = await unsplit_values(client, codec, graph, record)
         seeds |= dict.fromkeys(remaining.intersection(stored), record)
         remaining.difference_update(stored)
-    return Ancestors(records, seeds, is_broken=False, restored_at=restored_at)
+    return Ancestors(records, seeds, set(), restored_at)
+
+
+async def _written_before(
+    client: AsyncStatehouse, codec: Codec | None, graph: GraphKeys, record: Any, channels: set[str]
+) -> set[str]:
+    """Return those of these channels that have a version in a checkpoint, or all if unknown."""
+    if WHOLE_CHECKPOINT not in record.value.get("values", ()):
+        return channels.intersection(record.value.get("channel_versions", channels))
+    if codec is None:
+        return channels
+    versions, _ = await versions_and_values(client, codec, graph, record)
+    return channels.intersection(versions)
 
 
 async def read_ancestors(
-    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int
+    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int, at: int | None = None
 ) -> dict[str, Any]:
     """Read a record and a batch of its likely ancestors, by key. See `ancestors` for `expected`."""
     limit = expected if 0 < expected < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
     # Ids increase over time, so most ancestors sort just before this key.
     earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
-    record, others = await client.read(Get(graph.thread, key), earlier_scan)
+    record, others = await client.read(Get(graph.thread, key), earlier_scan, at=at)
     return {row.key: row for row in (record, *others) if row.exists}
+
+
+async def versions_and_values(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
+) -> tuple[Mapping[str, Any], Container[str]]:
+    """Return a checkpoint's channel versions, and the names of the channels that have a value."""
+    if WHOLE_CHECKPOINT not in record.value["values"]:
+        return record.value.get("channel_versions", {}), record.value["values"]
+    unsplit = await load_channel(client, codec, graph, record, WHOLE_CHECKPOINT)
+    return unsplit["channel_versions"], unsplit["channel_values"]
 
 
 async def unsplit_values(

@@ -25,7 +25,9 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     checkpoint_key_of,
 )
+from statehouse.integrations.langgraph._saver import rebuilt
 from statehouse.integrations.langgraph._saver.orphans import existing, orphans_among
+from statehouse.integrations.langgraph._saver.reader import ancestors, lost_value_error
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.models.events import Operation
 
@@ -72,7 +74,7 @@ async def plan(
     live = await existing(client, thread, first_writes)
 
     graphs = {GraphKeys.of_checkpoint(thread, checkpoint_key_of(key))[0] for key in first_writes}
-    await _check_not_pruned(client, graphs, events[events.index(first) :], created)
+    await _check_not_pruned(client, codec, graphs, events[events.index(first) :], created)
 
     checkpoints = {key for key in created & live if key.startswith(CHECKPOINTS)}
     await _check_not_erased(client, thread, checkpoints, first.commit_ts)
@@ -204,9 +206,13 @@ def _is_creation(operation: Operation) -> bool:
 
 
 async def _check_not_pruned(
-    client: AsyncStatehouse, graphs: set[GraphKeys], events: list[ReplayEvent], created: set[str]
+    client: AsyncStatehouse,
+    codec: Codec,
+    graphs: set[GraphKeys],
+    events: list[ReplayEvent],
+    created: set[str],
 ) -> None:
-    """Raise LostValueError if `events` delete the checkpoint that was a graph's latest before them.
+    """Raise LostValueError if `events` delete a graph's previous latest checkpoint, or its history.
 
     `created` has the keys that the runs have added.
     """
@@ -219,6 +225,12 @@ async def _check_not_pruned(
         later = await client.list_keys(graph.thread, prefix=graph.checkpoints, after=max(pruned))
         if created.issuperset(later):
             raise LostValueError(f"thread {graph.thread}: {max(pruned)} was pruned")
+        record = await client.get_state(graph.thread, max(set(later) - created))
+        if record.exists:  # Otherwise the commit will conflict.
+            # That prune kept what a later checkpoint needs, which may be less.
+            channels = await rebuilt.of_record(client, codec, graph, record, is_intact=False)
+            if (await ancestors(client, codec, graph, record, channels)).lost:
+                raise lost_value_error(graph, record, "the history of a channel")
 
 
 async def _check_not_erased(

@@ -2,17 +2,49 @@
 
 LangGraph then passes the channel's version without its value. PostgresSaver stores values by
 version, so it still has the value; here the checkpoint must take it from its parent.
+
+A graph may also declare a delta channel as a plain one. LangGraph then passes an empty default as
+its value, which PostgresSaver ignores, because the version is not new.
 """
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._format.layout import GraphKeys, without_value
 from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.writer import Checkpoint, GraphState, value_versions
+
+_COLLECTIONS: Final = (list, dict, set)
+
+
+async def without_defaults(
+    client: AsyncStatehouse, graph: GraphKeys, state: GraphState | None, new: Checkpoint
+) -> Checkpoint:
+    """Leave out each empty collection that the parent lacks although its version is the same.
+
+    It would hide the history of a delta channel. A plain channel reads the same without it.
+    """
+    values, versions = new.content["channel_values"], new.content.get("channel_versions", {})
+    empty = [name for name, value in values.items() if type(value) in _COLLECTIONS and not value]
+    unchanged = {
+        (name, versions[name]) for name in versions.keys() & empty if name not in new.changed
+    }
+    if state is not None:
+        unchanged -= state.value_versions
+    if not (unchanged and new.parent_id):
+        return new
+    parent: Any = await client.get_state(graph.thread, graph.checkpoint(new.parent_id))
+    if not parent.exists:
+        return new
+    before = parent.value.get("channel_versions", {})
+    lacking = without_value(before, parent.value["values"])
+    defaults = {name for name, version in unchanged if name in lacking and before[name] == version}
+    kept = {name: value for name, value in values.items() if name not in defaults}
+    return replace(new, content=new.content | {"channel_values": kept})
 
 
 async def carry_over(

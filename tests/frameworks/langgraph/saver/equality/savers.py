@@ -9,6 +9,9 @@ from statehouse.integrations.langgraph import StatehouseSaver
 POSTGRES_THREAD = "thread"
 """The thread keeps this id on PostgreSQL, while on Statehouse it may move to a copy."""
 
+PRUNED_THREAD = "pruned"
+"""A copy of that thread, which PostgresSaver has pruned."""
+
 _IDLE_ITERATIONS = 100
 """More iterations of the event loop than LangGraph needs between two calls of a saver."""
 
@@ -25,6 +28,19 @@ class InlinePostgresSaver(PostgresSaver):
 
     async def aget_delta_channel_history(self, **options):
         return self.get_delta_channel_history(**options)
+
+    def prune_a_copy(self):
+        """Replace `PRUNED_THREAD`."""
+        self.delete_thread(PRUNED_THREAD)
+        for table in ("checkpoints", "checkpoint_blobs", "checkpoint_writes"):
+            self.conn.execute(
+                f"CREATE TEMPORARY TABLE copied AS"
+                f" SELECT * FROM {table} WHERE thread_id = '{POSTGRES_THREAD}';"
+                f" UPDATE copied SET thread_id = '{PRUNED_THREAD}';"
+                f" INSERT INTO {table} SELECT * FROM copied; DROP TABLE copied",
+                prepare=False,
+            )
+        self.prune([PRUNED_THREAD])
 
 
 class Mirror:

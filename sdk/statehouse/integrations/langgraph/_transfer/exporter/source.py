@@ -34,9 +34,17 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_channels,
     stored_writes,
     unpack_records,
+    without_value,
 )
-from statehouse.integrations.langgraph._saver.reader import read_channels, read_chunks, read_seed
-from statehouse.integrations.langgraph._saver.records import RawCodec
+from statehouse.integrations.langgraph._saver import rebuilt
+from statehouse.integrations.langgraph._saver.reader import (
+    DECODING_ERRORS,
+    ancestors,
+    read_channels,
+    read_chunks,
+    read_seed,
+)
+from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.versions import widened
 from statehouse.integrations.langgraph._transfer.exporter.receipts import Receipt, last_commit
 from statehouse.integrations.langgraph._transfer.exporter.transcripts import inlined
@@ -51,6 +59,20 @@ INCOMPLETE: Final = "statehouse_incomplete"
 """In the metadata of a checkpoint that is exported only for the history of a `DeltaChannel`."""
 
 _CODEC: Final = RawCodec()
+
+
+@dataclass(frozen=True, slots=True)
+class _PlainSerializer:
+    """Decodes the structure of a value, without the application's classes."""
+
+    cipher: CipherProtocol | None
+    is_javascript: bool
+
+    def loads_typed(self, value: tuple[str, bytes]) -> Any:
+        kind, data = official(decrypted(Serialized(*value), self.cipher), self.is_javascript)
+        if kind not in CODECS:
+            raise ValueError(f"it has a value of the type {kind!r}, which cannot be decoded")
+        return CODECS[kind].decode(data)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +123,10 @@ class SourceThread:
             if graph.thread_id != agent_id:
                 self.thread_id = graph.thread_id
         self.is_javascript = any(LANGUAGE in row.value for row in rows)
+        self._by_key = {row.key: row for row in rows}
+        self._ever_listed = {name for row in rows for name in delta_channels(row.value["metadata"])}
+        self._undecodable: dict[str, Exception] = {}
+        """For a graph, why it is unknown which ancestors its latest checkpoint needs."""
         self.has_transcripts = False
         self.lost = 0
         self.last_commit = ""
@@ -162,17 +188,21 @@ class SourceThread:
 
         Raises:
             LostValueError: The latest checkpoint of a graph is lost.
-            ValueError: Its metadata cannot be converted.
+            ValueError: Its metadata cannot be converted, or it is unknown whether it needs a
+                lost checkpoint.
         """
         latest = self.latest
         needed: dict[str, set[str]] = defaultdict(set)
         for (ns, checkpoint_id), record in sorted(self.records.items(), reverse=True):
             try:
                 checkpoint = self._converted(ns, record, await self._values(ns, record))
-                history = [pair async for pair in self._delta_history(checkpoint)]
+                channels = await self._rebuilt(checkpoint, is_latest=checkpoint_id == latest[ns])
+                history = [pair async for pair in self._delta_history(checkpoint, channels)]
             except LostValueError:
                 if checkpoint_id == latest[ns]:
                     raise
+                if ns in self._undecodable:
+                    raise self._undecodable[ns] from None
                 self.lost += 1
                 if record.key in needed:
                     yield await self._incomplete(ns, record, needed[record.key])
@@ -186,7 +216,8 @@ class SourceThread:
         for ns, checkpoint_id in self.latest.items():
             record = self.records[ns, checkpoint_id]
             checkpoint = self._converted(ns, record, await self._values(ns, record))
-            async for _ in self._delta_history(checkpoint):
+            channels = await self._rebuilt(checkpoint, is_latest=True)
+            async for _ in self._delta_history(checkpoint, channels):
                 pass
 
     def encrypted_as(self, copy: SavedCheckpoint, checkpoint: SavedCheckpoint) -> SavedCheckpoint:
@@ -217,11 +248,33 @@ class SourceThread:
             return value
         return await inlined(self._client, self._graph(ns), value, self._cipher)
 
-    async def _delta_history(self, checkpoint: SavedCheckpoint) -> AsyncIterator[tuple[str, str]]:
+    async def _rebuilt(self, checkpoint: SavedCheckpoint, *, is_latest: bool) -> set[str]:
+        """Return the channels that a checkpoint may rebuild from its ancestors."""
+        listed = set(delta_channels(checkpoint.metadata)) - checkpoint.values.keys()
+        if not is_latest:
+            # The proof for each older checkpoint would take quadratic time.
+            empty = without_value(checkpoint.fields["channel_versions"], checkpoint.values)
+            return listed | (empty & self._ever_listed)
+        client, graph = self._client, self._graph(checkpoint.ns)
+        record = self.records[checkpoint.ns, checkpoint.id]
+        codec = Codec(_PlainSerializer(self._cipher, self.is_javascript))
+        try:
+            channels = await rebuilt.of_record(client, codec, graph, record, at=record.served_at)
+            # This raises if one of them needs a lost checkpoint that is stored as a single value.
+            await ancestors(client, codec, graph, record, channels, prefetched=self._by_key)
+        except DECODING_ERRORS as error:
+            # Such a value can be exported without its key, as long as no checkpoint is left out.
+            self._undecodable[checkpoint.ns] = error
+            return listed
+        return channels
+
+    async def _delta_history(
+        self, checkpoint: SavedCheckpoint, channels: set[str]
+    ) -> AsyncIterator[tuple[str, str]]:
         """Yield the key of each ancestor that a delta channel is rebuilt from, and the channel."""
-        for channel in set(delta_channels(checkpoint.metadata)) - checkpoint.values.keys():
+        for channel in channels:
             child, restored_at = self.records[checkpoint.ns, checkpoint.id], list[int]()
-            for record in self._ancestors(checkpoint):
+            for record in self._ancestors(checkpoint, channel):
                 yield record.key, channel
                 if channel in child.value.get(RESTORED_SEEDS, ()):
                     restored_at.append(child.commit_ts)
@@ -234,14 +287,20 @@ class SourceThread:
                 if WHOLE_CHECKPOINT in record.value["values"]:
                     break  # It was imported together with its own history.
 
-    def _ancestors(self, checkpoint: SavedCheckpoint) -> Iterator[Any]:
+    def _ancestors(self, checkpoint: SavedCheckpoint, channel: str) -> Iterator[Any]:
+        child = self.records[checkpoint.ns, checkpoint.id].value
         parent_id, visited = checkpoint.parent_id, {checkpoint.id}
         while parent_id and parent_id not in visited:
             visited.add(parent_id)
             if (record := self.records.get((checkpoint.ns, parent_id))) is None:
+                if (
+                    WHOLE_CHECKPOINT not in child["values"]
+                    and channel not in child["channel_versions"]
+                ):
+                    return  # It was first written after that.
                 raise LostValueError(f"the history of checkpoint {checkpoint.id} was deleted")
             yield record
-            parent_id = record.value["parent"]
+            parent_id, child = record.value["parent"], record.value
 
     async def _incomplete(self, ns: str, record: Any, channels: set[str]) -> SavedCheckpoint:
         stored = (channels | {WHOLE_CHECKPOINT}) & record.value["values"].keys()

@@ -234,10 +234,10 @@ class ThreadCopier:
             return
         channels = checkpoint.deltas.difference(checkpoint.content["channel_values"])
         walk = await ancestors(self.client, None, original.graph, copy.record, channels)
-        if walk.is_broken:
+        if walk.lost:
             raise ValueError(
                 "the source has lost the checkpoints that its DeltaChannel"
-                f" {min(channels - walk.seeds.keys())!r} is rebuilt from, so the thread cannot be"
+                f" {min(walk.lost)!r} is rebuilt from, so the thread cannot be"
                 " continued in Statehouse. To let it start empty, delete it in the source"
             )
 
@@ -302,6 +302,9 @@ class ThreadCopier:
             is_parent_latest=state is not None,
             state_user=self._state_user(checkpoint.content["channel_values"]),
         )
+        if state is None or state.checkpoint_id != checkpoint.parent_id:
+            # A branch stores its snapshots again. Without the serializer, none is proven unneeded.
+            checkpoint = replace(checkpoint, unlisted_deltas=frozenset(checkpoint.without_value))
         write = writer.CheckpointWrite(
             client=self.client,
             codec=_CODEC,

@@ -1,0 +1,147 @@
+"""Finds the channels that LangGraph may rebuild from a checkpoint's ancestors.
+
+The graph that *reads* a checkpoint decides that, for any channel with a version and no value. The
+metadata lists only the delta channels of the graph that wrote it, which may be another release of
+the application. Before LangGraph 1.2.13, `update_state` did not even list those.
+
+So such a channel counts as rebuilt unless it is proven empty. A delta channel's version changes
+only with a write or a snapshot, so the proof has two parts:
+
+- The last change of its version came without a write, as when an `EphemeralValue` is cleared.
+- A run has since left it unlisted. This is needed because the write of an update can get lost.
+
+The second part alone proves nothing, because that run's graph may lack the channel.
+"""
+
+from collections.abc import AsyncGenerator, Container, Mapping
+from contextlib import aclosing, suppress
+from typing import Any, NamedTuple
+
+from statehouse import AsyncStatehouse, StateResult
+from statehouse.errors import LostValueError, TrimmedError
+from statehouse.integrations.langgraph._format.layout import (
+    GraphKeys,
+    delta_channels,
+    is_step_of_run,
+    without_value,
+)
+from statehouse.integrations.langgraph._saver.reader import (
+    read_ancestors,
+    sorted_writes,
+    versions_and_values,
+)
+from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.writer import Checkpoint
+
+
+class _Outline(NamedTuple):
+    """What the rule needs to know of a stored or a new checkpoint."""
+
+    versions: Mapping[str, Any]
+    values: Container[str]
+    metadata: Mapping[str, Any]
+    parent_id: str | None
+
+    @property
+    def listed(self) -> set[str]:
+        return set(delta_channels(self.metadata))
+
+
+async def of_record(
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    record: Any,
+    *,
+    is_intact: bool = True,
+    at: int | None = None,
+) -> set[str]:
+    """Return the channels that a stored checkpoint may rebuild.
+
+    `is_intact` says that each prune has kept what this checkpoint needs, as it does for the latest.
+    If the proof for a channel is gone, that prune has then seen it. `at` is the commit_ts at
+    which to read its ancestors.
+    """
+    outline = await _outline_of(client, codec, graph, record)
+    return await _unproven(client, codec, graph, outline, is_intact=is_intact, at=at)
+
+
+async def of_new(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, new: Checkpoint, parent: StateResult
+) -> set[str]:
+    """Return the channels that a new checkpoint may rebuild, given the row of its parent."""
+    versions, values = new.content.get("channel_versions", {}), new.content["channel_values"]
+    outline = _Outline(versions, values, new.metadata, new.parent_id)
+    if parent.exists:
+        return await _unproven(client, codec, graph, outline, is_intact=True)
+    if parent.committed_at is not None:
+        # A rollback or a prune has deleted the parent, but history may still have the proof.
+        at = parent.commit_ts - 1
+        with suppress(TrimmedError):
+            if (await client.get_state(graph.thread, parent.key, at=at, preview_bytes=0)).exists:
+                return await _unproven(client, codec, graph, outline, is_intact=True, at=at)
+    return new.without_value
+
+
+async def _unproven(
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    checkpoint: _Outline,
+    *,
+    is_intact: bool,
+    at: int | None = None,
+) -> set[str]:
+    """Follow each channel without a value back to the last change of its version."""
+    rebuilt = {name for name in checkpoint.listed if name not in checkpoint.values}
+    undecided = without_value(checkpoint.versions, checkpoint.values) - rebuilt
+    if not undecided:
+        return rebuilt
+    child, has_run_since = checkpoint, is_step_of_run(checkpoint.metadata)
+    async with aclosing(_parents(client, codec, graph, checkpoint, at)) as parents:
+        async for parent_id, parent in parents:
+            changed = {
+                name for name in undecided if child.versions[name] != parent.versions.get(name)
+            }
+            if changed and has_run_since:
+                rows = await client.scan_prefix(graph.thread, graph.writes(parent_id), at=at)
+                written = {write.channel for write in sorted_writes(rows)}
+                undecided -= changed - written - parent.listed
+            for name in undecided:
+                if name in changed or name in parent.values or name in parent.listed:
+                    rebuilt.add(name)
+            undecided -= rebuilt
+            if not undecided:
+                return rebuilt
+            child, has_run_since = parent, has_run_since or is_step_of_run(parent.metadata)
+    # The graph's first checkpoint has no parent, and so no write came before it.
+    is_proven = has_run_since if not child.parent_id else is_intact
+    return rebuilt if is_proven else rebuilt | undecided
+
+
+async def _parents(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, checkpoint: _Outline, at: int | None
+) -> AsyncGenerator[tuple[str, _Outline], None]:
+    """Yield the id and the outline of each ancestor, up to one that is gone, or to a cycle."""
+    records, visited = dict[str, Any](), set[str]()
+    while (parent_id := checkpoint.parent_id) and parent_id not in visited:
+        visited.add(parent_id)
+        key = graph.checkpoint(parent_id)
+        if key not in records:
+            # Most walks end within a step or two, so the batches start small.
+            records = await read_ancestors(client, graph, key, expected=4 * len(visited), at=at)
+        if key not in records:
+            return
+        try:
+            checkpoint = await _outline_of(client, codec, graph, records[key])
+        except LostValueError:  # It is stored as a single value, which retention has trimmed.
+            return
+        yield parent_id, checkpoint
+
+
+async def _outline_of(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
+) -> _Outline:
+    versions, values = await versions_and_values(client, codec, graph, record)
+    metadata = codec.metadata(record.value["metadata"])
+    return _Outline(versions, values, metadata, record.value["parent"])

@@ -1,0 +1,198 @@
+"""A `DeltaChannel` survives an application's releases that lack it, or have it as a plain one."""
+
+import asyncio
+import operator
+import re
+from pathlib import Path
+from typing import Annotated, TypedDict
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+from langgraph.channels.delta import DeltaChannel
+from langgraph.channels.ephemeral_value import EphemeralValue
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, StateGraph
+from statehouse.errors import LostValueError
+from statehouse.integrations.importers import cli
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._format.layout import delta_channels
+from statehouse.integrations.langgraph._saver import rebuilt
+
+from statehouse import InvalidRequestError, Statehouse
+from tests.frameworks.races.node import Node
+from tests.frameworks.support.langgraph_support import THREAD
+from tests.frameworks.support.pruning_support import HookedSaver
+
+CHANGELOG = Path(__file__).parents[4] / "CHANGELOG.md"
+PLAIN = Annotated[list, operator.add]
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, f"test-{uuid4()}") as client:
+        yield client
+
+
+@pytest.fixture
+def blocking_stacks():
+    """Replaces the search for blocking calls, because some tests have a node on their loop."""
+
+
+def delta(frequency=50):
+    channel = DeltaChannel(lambda items, writes: sum(writes, items), snapshot_frequency=frequency)
+    return Annotated[list, channel]
+
+
+def release(saver, **fields):
+    """Return a graph with these channels. Its `hint` is emptied in each turn."""
+    fields = {"log": PLAIN, "hint": Annotated[str, EphemeralValue]} | fields
+    builder = StateGraph(TypedDict("State", fields))
+    builder.add_node("think", lambda _: {"hint": "be brief"}).add_node("bot", lambda _: {})
+    return builder.add_edge(START, "think").add_edge("think", "bot").compile(saver)
+
+
+def take_turns(app, numbers, channels=("log", "files")):
+    for number in numbers:
+        config = THREAD | {"metadata": {"run_id": f"run {number}"}}
+        app.invoke({name: [number] for name in channels}, config, durability="sync")
+
+
+def files_of(saver, config=THREAD):
+    return release(saver, files=delta()).get_state(config).values["files"]
+
+
+def write_files_then_lack_them(saver, frequency=50):
+    take_turns(release(saver, files=delta(frequency)), [0, 1, 2])
+    take_turns(release(saver), [3, 4], ["log"])
+
+
+@pytest.mark.parametrize("frequency", [2, 50], ids=["with a snapshot", "without one"])
+@pytest.mark.parametrize("call", ["prune", "delete_for_runs"])
+def test_a_deletion_keeps_a_channel_that_the_last_graph_lacks(client, call, frequency):
+    saver = StatehouseSaver(client)
+    write_files_then_lack_them(saver, frequency)
+    for _ in range(2):
+        getattr(saver, call)(["t"] if call == "prune" else ["run 0", "run 1", "run 2"])
+        assert files_of(saver) == [0, 1, 2]
+
+
+def test_a_rollback_never_returns_to_a_state_whose_unlisted_channel_was_pruned(client):
+    saver = StatehouseSaver(client)
+    take_turns(release(saver, files=delta()), [0])
+    take_turns(release(saver), [1], ["log"])
+    take_turns(release(saver, notes=delta(1)), [2], ["notes"])
+    take_turns(release(saver, notes=delta()), [3], ["notes"])
+    # The files get a snapshot, so the prune keeps run 3 only for the sake of the notes.
+    take_turns(release(saver, notes=delta(), files=delta(1)), [4])
+    saver.prune(["t"])
+    with pytest.raises(InvalidRequestError, match="Nothing of it was deleted"):
+        saver.delete_for_runs(["run 4"])
+    assert files_of(saver) == [0, 4]
+
+
+@pytest.mark.parametrize("files", [delta(), PLAIN], ids=["delta", "plain"])
+def test_a_run_that_lacks_a_channel_is_refused_if_a_rollback_deletes_its_parent(client, files):
+    saver, other = HookedSaver(client), StatehouseSaver(client)
+    take_turns(release(other, files=files), [0, 1])
+    saver.hooks.append(lambda: other.delete_for_runs(["run 1"]))
+    with pytest.raises(LostValueError, match="the new checkpoint was rejected"):
+        take_turns(release(saver), [2], ["log"])
+    assert files_of(other) == [0]
+
+
+def test_a_run_with_an_emptied_value_goes_on_if_a_rollback_deletes_its_parent(client):
+    saver, other = HookedSaver(client), StatehouseSaver(client)
+    take_turns(release(other), [0, 1], ["log"])
+    saver.hooks.append(lambda: other.delete_for_runs(["run 1"]))
+    take_turns(release(saver), [2], ["log"])
+    assert release(other).get_state(THREAD).values["log"] == [0, 1, 2]
+
+
+def test_a_plain_channels_default_does_not_hide_the_history(client):
+    for saver in (InMemorySaver(), StatehouseSaver(client)):
+        take_turns(release(saver, files=delta()), [0])
+        take_turns(release(saver, files=PLAIN), [1], ["log"])
+        assert files_of(saver) == [0]
+
+
+@pytest.mark.parametrize("case", ["thread", "copy", "export", "after a rollback"])
+async def test_retention_keeps_a_snapshot_that_the_last_graph_lacks(tmp_path, case):
+    async with Node(tmp_path / "node").running() as node:
+        with StatehouseSaver(node.address, erase_on_delete=True) as saver:
+            await asyncio.to_thread(write_files_then_lack_them, saver, 2)
+            if case == "after a rollback":
+                await asyncio.to_thread(take_turns, release(saver, files=delta(1)), [5])
+                await saver.adelete_for_runs(["run 5"])
+                await asyncio.to_thread(take_turns, release(saver), [6], ["log"])
+            await node.trim([node.client])
+            config = THREAD
+            if case == "copy":
+                await saver.acopy_thread("t", "copy")
+                await node.trim([node.client])
+                config = {"configurable": {"thread_id": "copy"}}
+            assert await asyncio.to_thread(files_of, saver, config) == [0, 1, 2]
+        if case == "export":
+            path = str(tmp_path / "export.sqlite")
+            arguments = [path, "--url", node.address]
+            result = await asyncio.to_thread(CliRunner().invoke, cli.export, arguments)
+            assert result.exit_code == 0, result.output
+            with SqliteSaver.from_conn_string(path) as exported:
+                assert files_of(exported) == [0, 1, 2]
+
+
+def test_a_pruned_thread_accepts_a_new_delta_channel(client):
+    saver = StatehouseSaver(client)
+    take_turns(release(saver), [0, 1], ["log"])
+    saver.prune(["t"])
+    assert len(list(saver.list(THREAD))) == 1
+    for number in (2, 3):
+        take_turns(release(saver, files=delta()), [number])
+        saver.prune(["t"])
+    assert files_of(StatehouseSaver(client)) == [2, 3]
+
+
+def test_a_parent_is_named_only_while_it_exists(client):
+    saver = StatehouseSaver(client)
+    app = release(saver)
+    take_turns(app, [0], ["log"])
+    first = app.get_state(THREAD).config
+    take_turns(app, [1], ["log"])
+    branch = app.update_state(first, {"log": ["edit"]}, as_node="bot")
+    assert saver.get_tuple(THREAD).parent_config == saver.get_tuple(branch).parent_config == first
+
+    saver.prune(["t"])
+    states = [saver.get_tuple(THREAD), saver.get_tuple(branch), *saver.list(THREAD)]
+    assert [state.parent_config for state in states] == [None, None, None]
+
+
+@pytest.mark.parametrize("is_rescued", [True, False], ids=["get it back", "go on without it"])
+def test_the_changelogs_recipes_for_an_emptied_channel(client, monkeypatch, is_rescued):
+    async def listed_only(_client, _codec, _graph, record):
+        return set(delta_channels(record.value["metadata"]))
+
+    saver = StatehouseSaver(client)
+    write_files_then_lack_them(saver)
+    before_prune = client.get_state("t", "any key").served_at
+    with monkeypatch.context() as patch:
+        patch.setattr(rebuilt, "of_record", listed_only)  # As in 0.14.0.
+        saver.prune(["t"])
+    with pytest.raises(LostValueError, match="Check after upgrading"):
+        files_of(saver)
+
+    section = CHANGELOG.read_text().partition("### Check after upgrading from 0.14.0")[2]
+    section = section.partition("**A `DeltaChannel`, such as")[2]
+    definition, rescue = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[:2]
+    agent = release(saver, files=delta())
+    names = {"saver": saver, "agent": agent, "THREAD": "t"}
+    exec(definition, names)
+    if is_rescued:
+        client.fork("t", "rescued", at=before_prune)
+        exec(rescue, names)
+    else:
+        names["set_channel"](saver, "t", "files", [])
+    take_turns(agent, [5])
+    saver.prune(["t"])
+    files = [0, 1, 2, 5] if is_rescued else [5]
+    assert agent.get_state(THREAD).values == {"log": [0, 1, 2, 3, 4, 5], "files": files}
