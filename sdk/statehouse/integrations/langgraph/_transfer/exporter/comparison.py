@@ -27,7 +27,6 @@ from statehouse.integrations.langgraph._transfer.exporter.receipts import Receip
 from statehouse.integrations.langgraph._transfer.exporter.savers import open_saver
 from statehouse.integrations.langgraph._transfer.exporter.source import SourceThread
 from statehouse.integrations.langgraph._transfer.exporter.threads import has_other_data
-from statehouse.integrations.langgraph._transfer.exporter.values import cipher_of
 from statehouse.integrations.langgraph._transfer.importer.store import is_same
 from statehouse.integrations.langgraph._transfer.importer.store_table import StoreTable
 from statehouse.integrations.langgraph._transfer.importer.tables import SaverTables
@@ -115,7 +114,7 @@ class _Comparison:
                     self.differences.unchanged_agents[agent_id] = receipt
                     continue
                 try:
-                    thread = await SourceThread.read(self._client, agent_id, cipher_of(self._serde))
+                    thread = await SourceThread.read(self._client, agent_id, self._serde)
                     if thread is None:
                         await self._add_missing_thread(thread_id)
                     elif replace and target.receipts.has(thread_id):

@@ -19,7 +19,6 @@ from statehouse.integrations.langgraph._transfer.exporter.savers import TargetSa
 from statehouse.integrations.langgraph._transfer.exporter.source import SourceThread
 from statehouse.integrations.langgraph._transfer.exporter.store import TargetStore
 from statehouse.integrations.langgraph._transfer.exporter.threads import copy_thread
-from statehouse.integrations.langgraph._transfer.exporter.values import cipher_of
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 
 _NEXT_STEP: Final = (
@@ -127,7 +126,7 @@ async def _export_threads(
         for agent_id in progress:
             is_changed = False
             try:
-                thread = await SourceThread.read(client, agent_id, cipher_of(serde))
+                thread = await SourceThread.read(client, agent_id, serde)
                 if thread is None:
                     if not agent_id.startswith(AGENTS) and agent_id != SETTINGS_AGENT:
                         others += 1

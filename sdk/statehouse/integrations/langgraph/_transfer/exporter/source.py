@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 import msgspec
-from langgraph.checkpoint.serde.base import CipherProtocol
+from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from statehouse import AsyncStatehouse
 from statehouse._values.names import is_shortened
@@ -50,6 +50,7 @@ from statehouse.integrations.langgraph._transfer.exporter.receipts import Receip
 from statehouse.integrations.langgraph._transfer.exporter.transcripts import inlined
 from statehouse.integrations.langgraph._transfer.exporter.values import (
     CODECS,
+    cipher_of,
     decrypted,
     is_encrypted,
     official,
@@ -63,16 +64,22 @@ _CODEC: Final = RawCodec()
 
 @dataclass(frozen=True, slots=True)
 class _PlainSerializer:
-    """Decodes the structure of a value, without the application's classes."""
+    """Decodes the structure of a value, if possible without the application's classes."""
 
-    cipher: CipherProtocol | None
+    serde: SerializerProtocol | None
     is_javascript: bool
 
     def loads_typed(self, value: tuple[str, bytes]) -> Any:
-        kind, data = official(decrypted(Serialized(*value), self.cipher), self.is_javascript)
-        if kind not in CODECS:
-            raise ValueError(f"it has a value of the type {kind!r}, which cannot be decoded")
-        return CODECS[kind].decode(data)
+        plaintext = decrypted(Serialized(*value), cipher_of(self.serde))
+        kind, data = official(plaintext, self.is_javascript)
+        if kind in CODECS:
+            return CODECS[kind].decode(data)
+        if self.serde is None:
+            raise ValueError(f"it has a value of the type {kind}; pass your serializer as --serde")
+        try:
+            return self.serde.loads_typed(value)
+        except Exception as error:  # The serializer and the classes are the application's.
+            raise ValueError(f"--serde cannot decode it: {error!r}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +112,12 @@ class SourceThread:
         agent_id: str,
         rows: list[Any],
         write_rows: list[Any],
-        cipher: CipherProtocol | None,
+        serde: SerializerProtocol | None,
     ) -> None:
         self._client = client
         self._agent_id = agent_id
-        self._cipher = cipher
+        self._serde = serde
+        self._cipher = cipher_of(serde)
         self._seeds: dict[tuple[str, str], list[int]] = {}
         """For a checkpoint's key and delta channel, the commits that stored its value again."""
         self._write_rows: dict[str, list[Any]] = defaultdict(list)
@@ -133,7 +141,7 @@ class SourceThread:
 
     @classmethod
     async def read(
-        cls, client: AsyncStatehouse, agent_id: str, cipher: CipherProtocol | None
+        cls, client: AsyncStatehouse, agent_id: str, serde: SerializerProtocol | None
     ) -> Self | None:
         """Read an agent's thread. Return None if it has none.
 
@@ -148,7 +156,7 @@ class SourceThread:
         if not (rows or pointers):
             return None
         write_rows = await client.scan_prefix(agent_id, WRITES, at=at)
-        thread = cls(client, agent_id, rows, write_rows, cipher)
+        thread = cls(client, agent_id, rows, write_rows, serde)
         thread.last_commit = commit
         latest = {GraphKeys(agent_id, ns).newest: last for ns, last in thread.latest.items()}
         for row in pointers:
@@ -257,7 +265,7 @@ class SourceThread:
             return listed | (empty & self._ever_listed)
         client, graph = self._client, self._graph(checkpoint.ns)
         record = self.records[checkpoint.ns, checkpoint.id]
-        codec = Codec(_PlainSerializer(self._cipher, self.is_javascript))
+        codec = Codec(_PlainSerializer(self._serde, self.is_javascript))
         try:
             channels = await rebuilt.of_record(client, codec, graph, record, at=record.served_at)
             # This raises if one of them needs a lost checkpoint that is stored as a single value.
