@@ -3,8 +3,9 @@
 LangGraph then passes the channel's version without its value. PostgresSaver stores values by
 version, so it still has the value; here the checkpoint must take it from its parent.
 
-A graph may also declare a delta channel as a plain one. LangGraph then passes an empty default as
-its value, which PostgresSaver ignores, because the version is not new.
+A graph may also declare a delta channel as a plain one. LangGraph then passes a value for it: an
+empty default, or in recent versions what it has rebuilt. PostgresSaver ignores that value, because
+its version is not new.
 """
 
 from contextlib import suppress
@@ -21,17 +22,17 @@ from statehouse.integrations.langgraph._saver.writer import Checkpoint, GraphSta
 _COLLECTIONS: Final = (list, dict, set)
 
 
-async def without_defaults(
+async def without_unwritten(
     client: AsyncStatehouse, graph: GraphKeys, state: GraphState | None, new: Checkpoint
 ) -> Checkpoint:
-    """Leave out each empty collection that the parent lacks although its version is the same.
+    """Leave out each collection that the parent lacks although its version is the same.
 
-    It would hide the history of a delta channel. A plain channel reads the same without it.
+    It would hide the history of a delta channel. A plain channel gets it again at each load.
     """
     values, versions = new.content["channel_values"], new.content.get("channel_versions", {})
-    empty = [name for name, value in values.items() if type(value) in _COLLECTIONS and not value]
+    names = [name for name, value in values.items() if type(value) in _COLLECTIONS]
     unchanged = {
-        (name, versions[name]) for name in versions.keys() & empty if name not in new.changed
+        (name, versions[name]) for name in versions.keys() & names if name not in new.changed
     }
     if state is not None:
         unchanged -= state.value_versions
@@ -42,8 +43,8 @@ async def without_defaults(
         return new
     before = parent.value.get("channel_versions", {})
     lacking = without_value(before, parent.value["values"])
-    defaults = {name for name, version in unchanged if name in lacking and before[name] == version}
-    kept = {name: value for name, value in values.items() if name not in defaults}
+    unwritten = {name for name, version in unchanged if name in lacking and before[name] == version}
+    kept = {name: value for name, value in values.items() if name not in unwritten}
     return replace(new, content=new.content | {"channel_values": kept})
 
 
