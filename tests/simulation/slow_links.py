@@ -34,6 +34,10 @@ class SlowLinkChecks:
         world, raft = self._world, leader.raft
         term, bytes_per_s = raft.term(), world.options.slow_bytes_per_s
         self._stopped_nodes.clear()
+        if not world.options.offloads_writes:
+            # Large writes cause a compaction, which may delete fifty of a seed's tiny segments.
+            # A real leader sends heartbeats meanwhile, but this one would be silent.
+            leader.sync_s = 0.0
         world.network.bytes_per_s = dict.fromkeys(permutations(world.nodes, 2), bytes_per_s)
         requests = {self._clients.write(leader, LARGE_VALUE_BYTES) for _ in range(_VALUES)}
         timeout_s = _WIRE_TIME_FACTOR * _VALUES * LARGE_VALUE_BYTES / bytes_per_s
