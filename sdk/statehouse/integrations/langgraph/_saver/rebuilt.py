@@ -58,9 +58,11 @@ async def of_record(
 ) -> set[str]:
     """Return the channels that a stored checkpoint may rebuild.
 
-    `is_intact` says that each prune has kept what this checkpoint needs, as it does for the latest.
-    If the proof for a channel is gone, that prune has then seen it. `at` is the commit_ts at
-    which to read its ancestors.
+    The ancestors that prove a channel empty may have been pruned. With `is_intact`, the channel
+    then counts as empty, because a prune deletes them only after it has found that proof. That
+    holds for a graph's latest checkpoint, but an older one may have lost what it needs.
+
+    `at` is the commit_ts at which to read the ancestors.
     """
     outline = await _outline_of(client, codec, graph, record)
     return await _unproven(client, codec, graph, outline, is_intact=is_intact, at=at)
@@ -114,8 +116,8 @@ async def _unproven(
             if not undecided:
                 return rebuilt
             child, has_run_since = parent, has_run_since or is_step_of_run(parent.metadata)
-    # The graph's first checkpoint has no parent, and so no write came before it.
-    is_proven = has_run_since if not child.parent_id else is_intact
+    # The walk has ended at a missing ancestor, or at the first checkpoint, which no write precedes.
+    is_proven = is_intact if child.parent_id else has_run_since
     return rebuilt if is_proven else rebuilt | undecided
 
 

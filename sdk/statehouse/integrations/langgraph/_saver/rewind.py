@@ -227,7 +227,7 @@ async def _check_not_pruned(
             raise LostValueError(f"thread {graph.thread}: {max(pruned)} was pruned")
         record = await client.get_state(graph.thread, max(set(later) - created))
         if record.exists:  # Otherwise the commit will conflict.
-            # That prune kept what a later checkpoint needs, which may be less.
+            # The prune kept only what a later checkpoint needs, and this one may need more.
             channels = await rebuilt.of_record(client, codec, graph, record, is_intact=False)
             if (await ancestors(client, codec, graph, record, channels)).lost:
                 raise lost_value_error(graph, record, "the history of a channel")
