@@ -3,6 +3,9 @@
 import asyncio
 import operator
 import re
+import sqlite3
+from collections import deque
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Annotated, TypedDict
 from uuid import uuid4
@@ -12,6 +15,7 @@ from click.testing import CliRunner
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.ephemeral_value import EphemeralValue
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from statehouse.errors import LostValueError
@@ -22,11 +26,12 @@ from statehouse.integrations.langgraph._saver import rebuilt
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.races.node import Node
-from tests.frameworks.support.langgraph_support import THREAD
+from tests.frameworks.support.langgraph_support import THREAD, SaltedCipher
 from tests.frameworks.support.pruning_support import HookedSaver
 
 CHANGELOG = Path(__file__).parents[4] / "CHANGELOG.md"
 PLAIN = Annotated[list, operator.add]
+SERDE = EncryptedSerializer(SaltedCipher())
 
 
 @pytest.fixture
@@ -68,6 +73,17 @@ def write_files_then_lack_them(saver, frequency=50):
     take_turns(release(saver), [3, 4], ["log"])
 
 
+@contextmanager
+def sqlite_saver(path, serde=None):
+    with closing(sqlite3.connect(path, check_same_thread=False)) as connection:
+        yield SqliteSaver(connection, serde=serde)
+
+
+async def transfer(command, path, url, *options):
+    arguments = [str(path), "--url", url, *options]
+    return await asyncio.to_thread(CliRunner().invoke, command, arguments)
+
+
 @pytest.mark.parametrize("frequency", [2, 50], ids=["with a snapshot", "without one"])
 @pytest.mark.parametrize("call", ["prune", "delete_for_runs"])
 def test_a_deletion_keeps_a_channel_that_the_last_graph_lacks(client, call, frequency):
@@ -78,18 +94,38 @@ def test_a_deletion_keeps_a_channel_that_the_last_graph_lacks(client, call, freq
         assert files_of(saver) == [0, 1, 2]
 
 
-def test_a_rollback_never_returns_to_a_state_whose_unlisted_channel_was_pruned(client):
-    saver = StatehouseSaver(client)
+def prune_the_history_of_run_3(saver):
+    """Return the config of that run's last checkpoint, which stays without its files."""
     take_turns(release(saver, files=delta()), [0])
     take_turns(release(saver), [1], ["log"])
     take_turns(release(saver, notes=delta(1)), [2], ["notes"])
     take_turns(release(saver, notes=delta()), [3], ["notes"])
+    run_3 = saver.get_tuple(THREAD).config
     # The files get a snapshot, so the prune keeps run 3 only for the sake of the notes.
     take_turns(release(saver, notes=delta(), files=delta(1)), [4])
     saver.prune(["t"])
+    return run_3
+
+
+def test_a_rollback_never_returns_to_a_state_whose_unlisted_channel_was_pruned(client):
+    saver = StatehouseSaver(client)
+    prune_the_history_of_run_3(saver)
     with pytest.raises(InvalidRequestError, match="Nothing of it was deleted"):
         saver.delete_for_runs(["run 4"])
     assert files_of(saver) == [0, 4]
+
+
+async def test_a_branch_from_before_a_prune_is_not_read_or_exported_as_empty(
+    client, url, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
+    saver = StatehouseSaver(client)
+    run_3 = await asyncio.to_thread(prune_the_history_of_run_3, saver)
+    await asyncio.to_thread(release(saver).invoke, {"log": [5]}, run_3)
+    with pytest.raises(LostValueError):
+        await asyncio.to_thread(files_of, saver)
+    result = await transfer(cli.export, tmp_path / "export.sqlite", url)
+    assert (result.exit_code, "thread t: not copied" in result.output) == (1, True), result.output
 
 
 @pytest.mark.parametrize("files", [delta(), PLAIN], ids=["delta", "plain"])
@@ -110,10 +146,13 @@ def test_a_run_with_an_emptied_value_goes_on_if_a_rollback_deletes_its_parent(cl
     assert release(other).get_state(THREAD).values["log"] == [0, 1, 2]
 
 
-def test_a_plain_channels_default_does_not_hide_the_history(client):
+@pytest.mark.parametrize("kind", [list, deque])
+def test_a_plain_channels_default_does_not_hide_the_history(client, kind):
+    plain = Annotated[kind, lambda items, write: items + kind(write)]
     for saver in (InMemorySaver(), StatehouseSaver(client)):
         take_turns(release(saver, files=delta()), [0])
-        take_turns(release(saver, files=PLAIN), [1], ["log"])
+        take_turns(release(saver, files=plain), [1], ["log"])
+        assert "files" not in saver.get(THREAD)["channel_values"]
         assert files_of(saver) == [0]
 
 
@@ -134,12 +173,40 @@ async def test_retention_keeps_a_snapshot_that_the_last_graph_lacks(tmp_path, ca
                 config = {"configurable": {"thread_id": "copy"}}
             assert await asyncio.to_thread(files_of, saver, config) == [0, 1, 2]
         if case == "export":
-            path = str(tmp_path / "export.sqlite")
-            arguments = [path, "--url", node.address]
-            result = await asyncio.to_thread(CliRunner().invoke, cli.export, arguments)
+            result = await transfer(cli.export, tmp_path / "export.sqlite", node.address)
             assert result.exit_code == 0, result.output
-            with SqliteSaver.from_conn_string(path) as exported:
+            with sqlite_saver(tmp_path / "export.sqlite") as exported:
                 assert files_of(exported) == [0, 1, 2]
+
+
+async def test_retention_keeps_the_snapshot_of_an_imported_branch_that_lacks_it(tmp_path):
+    with sqlite_saver(tmp_path / "old.sqlite") as source:
+        write_files_then_lack_them(source, frequency=2)
+        fork_point = source.get_tuple(THREAD).config
+        take_turns(release(source, files=delta(1)), [5])
+        release(source).invoke({"log": [6]}, fork_point)
+        assert files_of(source) == [0, 1, 2]
+    async with Node(tmp_path / "node").running() as node:
+        result = await transfer(cli.main, tmp_path / "old.sqlite", node.address)
+        assert result.exit_code == 0, result.output
+        await node.trim([node.client])
+        with StatehouseSaver(node.address) as saver:
+            assert await asyncio.to_thread(files_of, saver) == [0, 1, 2]
+
+
+async def test_a_trimmed_channel_of_encrypted_sqlite_is_not_read_or_exported_as_empty(tmp_path):
+    with sqlite_saver(tmp_path / "old.sqlite", SERDE) as source:
+        take_turns(release(source, files=delta()), [0])
+    async with Node(tmp_path / "node").running() as node:
+        await transfer(cli.main, tmp_path / "old.sqlite", node.address)
+        with StatehouseSaver(node.address, serde=SERDE) as saver:
+            await asyncio.to_thread(take_turns, release(saver), [1], ["log"])
+            await node.trim([node.client])
+            with pytest.raises(LostValueError):
+                await asyncio.to_thread(files_of, saver)
+        serde = "tests.frameworks.langgraph.saver.test_langgraph_releases:SERDE"
+        result = await transfer(cli.export, tmp_path / "new.sqlite", node.address, "--serde", serde)
+    assert (result.exit_code, "thread t: not copied" in result.output) == (1, True), result.output
 
 
 def test_a_pruned_thread_accepts_a_new_delta_channel(client):

@@ -10,7 +10,7 @@ its version is not new.
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from statehouse import AsyncStatehouse
 from statehouse.errors import LostValueError
@@ -19,18 +19,17 @@ from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.writer import Checkpoint, GraphState, value_versions
 
-_COLLECTIONS: Final = (list, dict, set)
-
 
 async def without_unwritten(
     client: AsyncStatehouse, graph: GraphKeys, state: GraphState | None, new: Checkpoint
 ) -> Checkpoint:
-    """Leave out each collection that the parent lacks although its version is the same.
+    """Leave out each value that the parent lacks although its version is the same.
 
-    It would hide the history of a delta channel. A plain channel gets it again at each load.
+    No step wrote it, because a write changes the version. It would hide the history of a delta
+    channel, and a plain channel gets it again at each load.
     """
     values, versions = new.content["channel_values"], new.content.get("channel_versions", {})
-    names = [name for name, value in values.items() if type(value) in _COLLECTIONS]
+    names = [name for name, value in values.items() if not _is_always_stored(value)]
     unchanged = {
         (name, versions[name]) for name in versions.keys() & names if name not in new.changed
     }
@@ -46,6 +45,13 @@ async def without_unwritten(
     unwritten = {name for name, version in unchanged if name in lacking and before[name] == version}
     kept = {name: value for name, value in values.items() if name not in unwritten}
     return replace(new, content=new.content | {"channel_values": kept})
+
+
+def _is_always_stored(value: Any) -> bool:
+    # PostgresSaver stores these with the checkpoint itself, whatever their version.
+    is_primitive = value is None or isinstance(value, str | int | float)
+    # Snapshots, transcripts and values that are already serialized are named tuples.
+    return is_primitive or (isinstance(value, tuple) and hasattr(value, "_fields"))
 
 
 async def carry_over(

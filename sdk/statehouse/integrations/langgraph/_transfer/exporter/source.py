@@ -4,6 +4,7 @@ import base64
 import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
@@ -132,7 +133,11 @@ class SourceThread:
                 self.thread_id = graph.thread_id
         self.is_javascript = any(LANGUAGE in row.value for row in rows)
         self._by_key = {row.key: row for row in rows}
-        self._ever_listed = {name for row in rows for name in delta_channels(row.value["metadata"])}
+        self._ever_listed = set[str]()
+        """The delta channels of every graph that has written one of the checkpoints."""
+        for row in rows:
+            with suppress(ValueError):  # The conversion of that checkpoint reports it.
+                self._ever_listed.update(delta_channels(self._metadata_of(row)))
         self._undecodable: dict[str, Exception] = {}
         """For a graph, why it is unknown which ancestors its latest checkpoint needs."""
         self.has_transcripts = False
@@ -259,21 +264,23 @@ class SourceThread:
     async def _rebuilt(self, checkpoint: SavedCheckpoint, *, is_latest: bool) -> set[str]:
         """Return the channels that a checkpoint may rebuild from its ancestors."""
         listed = set(delta_channels(checkpoint.metadata)) - checkpoint.values.keys()
+        empty = without_value(checkpoint.fields["channel_versions"], checkpoint.values)
+        known = listed | (empty & self._ever_listed)
         if not is_latest:
-            # The proof for each older checkpoint would take quadratic time.
-            empty = without_value(checkpoint.fields["channel_versions"], checkpoint.values)
-            return listed | (empty & self._ever_listed)
+            return known  # The proof for each older checkpoint would take quadratic time.
         client, graph = self._client, self._graph(checkpoint.ns)
         record = self.records[checkpoint.ns, checkpoint.id]
         codec = Codec(_PlainSerializer(self._serde, self.is_javascript))
         try:
-            channels = await rebuilt.of_record(client, codec, graph, record, at=record.served_at)
+            unproven = await rebuilt.of_record(client, codec, graph, record, at=record.served_at)
+            # Alone, that would take a channel whose history is lost for an empty one.
+            channels = known | unproven
             # This raises if one of them needs a lost checkpoint that is stored as a single value.
             await ancestors(client, codec, graph, record, channels, prefetched=self._by_key)
         except DECODING_ERRORS as error:
             # Such a value can be exported without its key, as long as no checkpoint is left out.
             self._undecodable[checkpoint.ns] = error
-            return listed
+            return known
         return channels
 
     async def _delta_history(
@@ -327,10 +334,7 @@ class SourceThread:
     def _converted(self, ns: str, record: Any, values: dict[str, Serialized]) -> SavedCheckpoint:
         stored = record.value
         fields = widened({name: stored[name] for name in stored if name not in RECORD_FIELDS})
-        metadata = stored["metadata"]
-        if metadata.keys() == {"serialized"}:
-            kind, data = metadata["serialized"]
-            metadata = self._metadata(Serialized(kind, base64.b64decode(data)))
+        metadata = self._metadata_of(record)
         if LARGE_METADATA in values:
             metadata = metadata | self._metadata(values.pop(LARGE_METADATA))
         added = stored.get(RUN_METADATA, ())
@@ -343,6 +347,13 @@ class SourceThread:
             {name: field for name, field in metadata.items() if name not in added},
             [(write.task, write.channel, write.value) for write in self.writes(ns, stored["id"])],
         )
+
+    def _metadata_of(self, record: Any) -> Any:
+        metadata = record.value["metadata"]
+        if metadata.keys() != {"serialized"}:
+            return metadata
+        kind, data = metadata["serialized"]
+        return self._metadata(Serialized(kind, base64.b64decode(data)))
 
     def _metadata(self, value: Serialized) -> Any:
         kind, data = official(decrypted(value, self._cipher), self.is_javascript)
