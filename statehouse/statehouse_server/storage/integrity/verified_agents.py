@@ -1,4 +1,4 @@
-"""Remembers which agents a node has verified since it opened its database."""
+"""Remembers which agents and records a node has verified since it opened its database."""
 
 from collections import OrderedDict
 from dataclasses import dataclass
@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 from statehouse_server.core.generations import AgentGeneration
 
 SMALL_SCOPES_MAX: Final = 16 * 1024
+RECORDS_MAX: Final = 256 * 1024
+"""So many fingerprints take 28 MiB: 80 bytes each, and 8 MiB for the set's table."""
 
 Names = tuple[str, str]
 """An agent's namespace and id."""
@@ -55,6 +57,7 @@ class VerifiedAgents:
         self._queue: dict[Names, LargeAgent] = {}
         """The large agents that wait for their check, in order."""
         self._agent_rows: set[AgentRow] = set()
+        self._records: set[bytes] = set()
         self.bad_commit_ts = 0
 
     # -- The rows of agents. They are remembered by content, so an altered one is checked again.
@@ -66,6 +69,16 @@ class VerifiedAgents:
         if len(self._agent_rows) >= SMALL_SCOPES_MAX:
             self._agent_rows.clear()  # Checking one again takes only a few seeks.
         self._agent_rows.add(row)
+
+    # -- Records that have matched their events. A fingerprint covers the key and the content.
+
+    def is_record_verified(self, fingerprint: bytes) -> bool:
+        return fingerprint in self._records
+
+    def remember_record(self, fingerprint: bytes) -> None:
+        if len(self._records) >= RECORDS_MAX:
+            self._records.clear()  # Tracking which were read last would double the memory.
+        self._records.add(fingerprint)
 
     # -- Small agents, and single keys
 

@@ -1,9 +1,9 @@
 """Verified reads: never serve data that was tampered with on disk.
 
-Each value is compared with its event on every read, and each row of an agent with its history
-before it is used (generation_check.py). Once after startup, an agent's events are checked against
-the hash chain, and its key indexes against those events. From then on the node itself maintains the
-indexes.
+Each value is hashed on every read, and compared with its event unless the same record has matched
+before. Each row of an agent is compared with its history before it is used (generation_check.py).
+Once after startup, an agent's events are checked against the hash chain, and its key indexes
+against those events. From then on the node itself maintains the indexes.
 
 A small agent is checked by its first read. A large one is checked in the background
 (large_agents.py). Until that is done, a read checks each index row that it uses, but cannot know
@@ -11,6 +11,7 @@ whether a scan has missed a row.
 """
 
 from collections.abc import Collection, Generator, Iterator
+from hashlib import sha256
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -293,11 +294,17 @@ class ReadVerifier:
     # -- During reads
 
     def check_value(self, record: bytes, row: bytes) -> None:
-        """Compares a record with the event that wrote it. Raises RequestError."""
+        """Compares a record with its event, unless it has matched before. Raises RequestError."""
+        summary = codec.record_summary(row)
+        # Names are terminated and the suffix has a fixed size, so no other pair has these bytes.
+        fingerprint = sha256(record + summary).digest()
+        # Until a large agent is checked, each read must also compare the event with the next one.
+        if self._verified.is_record_verified(fingerprint) and not self.checks_index_rows:
+            return
         commit_ts, version = decode_record_suffix(record)
         key = record[:-SUFFIX_BYTES]
-        summary = self._committed_summary(key, commit_ts, version)
-        if summary == codec.record_summary(row):
+        if summary == self._committed_summary(key, commit_ts, version):
+            self._verified.remember_record(fingerprint)
             return
         if not (self._is_compacted(commit_ts) and is_value_gone(self._rows, record)):
             fault = f"version {version} of key {{}} is not what was committed"

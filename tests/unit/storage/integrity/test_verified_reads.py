@@ -1,6 +1,8 @@
 """Verified reads reject history that was altered or removed."""
 
+import sys
 from contextlib import closing
+from hashlib import sha256
 
 import pytest
 from statehouse_server.core import codec
@@ -8,7 +10,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork, Removal, Rule
-from statehouse_server.storage.integrity import large_agents
+from statehouse_server.storage.integrity import large_agents, verified_agents
 
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, system_operation, write
@@ -183,6 +185,80 @@ def test_agent_is_verified_once_and_a_recent_key_cheaply(store):
     store.commit(store.writer.submit(write("k", b"7")))
     assert events_read(store) == 0
     assert read(store)["k"] == b"7"
+
+
+def events_of_values_read(store):
+    """Returns how many events a read examines: for each of two values, its own and the previous."""
+    with store.view() as view:
+        assert not any(view.verify_agent("default", "a"))
+        commits_read, event = set(), view._events.row
+        view._events.row = lambda commit_ts: commits_read.add(commit_ts) or event(commit_ts)
+        assert view.get("default", "a", "k").value == b"4"
+        assert view.get("default", "a", "once").value == b"2"
+        return len(commits_read)
+
+
+def test_record_is_compared_with_its_event_once(store):
+    assert events_of_values_read(store) == 4
+    assert events_of_values_read(store) == 0
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        record_key(LATEST, 3, 3),
+        record_key(latest_key("default", "a", "once"), 2, 1),
+        record_key(latest_key("default", "b", "k"), 5, 1),
+    ],
+    ids=["version", "key", "agent"],
+)
+def test_verified_record_is_rejected_in_the_place_of_another(store, source):
+    for options in ({}, {"at": 3}, {"agent": "b"}):
+        read(store, **options)
+    row = store.rows.get(Table.RECORDS, source)
+    store.rows.write([(Table.RECORDS, record_key(LATEST, 4, 4), row)], [])
+    for _ in range(2):
+        assert "version 4 of key 'k' is not what was committed" in fault(store)[1]
+
+
+def test_every_changed_byte_of_a_verified_record_is_rejected(store):
+    read(store)
+    key = record_key(LATEST, 4, 4)
+    row = store.rows.get(Table.RECORDS, key)
+    for index in range(1, len(row)):  # For its first byte, see test_erased_and_trimmed.py.
+        forged = row[:index] + bytes([row[index] ^ 1]) + row[index + 1 :]
+        store.rows.write([(Table.RECORDS, key, forged)], [])
+        assert fault(store)[0] == 4
+
+
+def test_changed_event_of_a_verified_record_is_left_to_verify(store):
+    """G14 names this gap. The read still returns what was committed."""
+    expected = read(store)
+    row = store.rows.get(Table.EVENTS, u64(4))
+    store.rows.write([(Table.EVENTS, u64(4), bytes(32) + row[32:])], [])
+    assert read(store) == expected
+    with store.view() as view:
+        assert [row for row in view.verify() if row is not None][-1].bad_commit_ts == 4
+
+
+def test_verified_records_are_forgotten_with_their_database(store, tmp_path):
+    assert events_of_values_read(store) == 4
+    store.store.checkpoint(tmp_path / "snapshot")
+    store.store.install(tmp_path / "snapshot")
+    assert events_of_values_read(store) == 4
+
+
+def test_verified_records_take_at_most_32_mib():
+    verified, peak_bytes = verified_agents.VerifiedAgents(), 0
+    for number in range(verified_agents.RECORDS_MAX + 100):
+        fingerprint = sha256(u64(number)).digest()
+        verified.remember_record(fingerprint)
+        allocated_bytes = -(-sys.getsizeof(fingerprint) // 16) * 16
+        records = verified._records
+        peak_bytes = max(peak_bytes, sys.getsizeof(records) + len(records) * allocated_bytes)
+    assert peak_bytes <= 32 * 2**20
+    assert verified.is_record_verified(fingerprint)
+    assert not verified.is_record_verified(sha256(u64(0)).digest())
 
 
 def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):
