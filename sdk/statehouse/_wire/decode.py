@@ -79,6 +79,23 @@ def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateR
     )
 
 
+def encoded_result_of(
+    make_result: Callable[[str, codec.Encoded, int, int], Any],
+    record: state_pb2.Record,
+    served_at: int,
+) -> Any:
+    """Call `make_result` with a record's key, value, commit_ts and commit time in microseconds.
+
+    A record whose value is missing or empty gives a `StateResult` instead.
+    """
+    message = record.value
+    text = message.json
+    if not (data := text or message.raw):
+        return result_of(record, served_at)
+    value = codec.Encoded(data, bool(text))
+    return make_result(record.key, value, record.commit_ts, record.committed_at_us)
+
+
 def metadata_of(message: state_pb2.Metadata) -> Metadata:
     """Decode a transaction's metadata."""
     # Most are empty, and testing for that costs much less than copying.

@@ -14,10 +14,18 @@ def assert_constant(costs):
 def count_reads(monkeypatch):
     """Return a function that counts the records and names that the SDK read since its last call."""
     records, result_of, items = [], decode.result_of, reads.items
+    encoded_result_of = decode.encoded_result_of
 
     def counting(record, *arguments):
         records.append(record)
         return result_of(record, *arguments)
+
+    def counting_encoded(make_result, record, served_at):
+        def make_counted(*fields):
+            records.append(record)
+            return make_result(*fields)
+
+        return encoded_result_of(make_counted, record, served_at)
 
     async def counting_items(*arguments):
         listed = await items(*arguments)
@@ -30,6 +38,7 @@ def count_reads(monkeypatch):
         return total
 
     monkeypatch.setattr(decode, "result_of", counting)
+    monkeypatch.setattr(decode, "encoded_result_of", counting_encoded)
     monkeypatch.setattr(reads, "items", counting_items)
     return count
 

@@ -9,34 +9,55 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
+import msgspec
+
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse._bridge import ALL_VALUES, read_changed
+from statehouse._bridge import ALL_VALUES, read_changed, read_encoded
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import batches, query_bytes
+from statehouse.integrations.langgraph._format.layout import Lineage
 from statehouse.models.state import us_of_datetime
 
 _ROW_OVERHEAD_BYTES: Final = 512
 _PARSED_BYTES_PER_JSON_BYTE: Final = 6
 
+_decode_lineage: Final = msgspec.json.Decoder(Lineage).decode
+
 
 @dataclass(slots=True)
 class Row:
-    """One version of a key. Its value is shared: never change it, or pass it to the application."""
+    """One version of a key. Its value is decoded on first use, because a load needs few of them."""
 
     key: str
-    value: Any
+    encoded: Encoded
     commit_ts: int
     committed_at_us: int
     size_bytes: int
-    """The approximate memory that it holds."""
+    """The approximate memory that it holds once it is decoded."""
+    _value: Any = None
+    _lineage: Lineage | None = None
     exists: ClassVar[bool] = True
+
+    @property
+    def value(self) -> Any:
+        """It is shared: never change it, or pass it to the application."""
+        if self._value is None:
+            self._value = self.encoded.decoded()
+        return self._value
+
+    @property
+    def lineage(self) -> Lineage:
+        """The fields that a walk needs, if this is a checkpoint's record. The rest is skipped."""
+        if self._lineage is None:
+            self._lineage = _decode_lineage(self.encoded.data)
+        return self._lineage
 
     @classmethod
     def create(cls, key: str, value: Encoded, commit_ts: int, committed_at_us: int) -> Self:
-        """Return the row for a value that was written."""
+        """Return the row for a value that was written or read."""
         size_bytes = len(value.data) * (_PARSED_BYTES_PER_JSON_BYTE if value.is_json else 1)
         size_bytes += _ROW_OVERHEAD_BYTES
-        return cls(key, value.decoded(), commit_ts, committed_at_us, size_bytes)
+        return cls(key, value, commit_ts, committed_at_us, size_bytes)
 
     @classmethod
     def of(cls, result: Any) -> Self:
@@ -49,6 +70,16 @@ Rows = Mapping[str, Row]
 """Rows of one thread, by key."""
 
 NO_ROWS: Final[Rows] = {}
+
+
+def lineage_of(record: Any) -> Lineage:
+    """Return the fields that a walk needs, of a `Row` or of any other checkpoint's record."""
+    return record.lineage if type(record) is Row else msgspec.convert(record.value, Lineage)
+
+
+async def read_rows(client: AsyncStatehouse, *queries: Get | Scan) -> list[Any]:
+    """Like `client.read`, but a result that has a value is a `Row`."""
+    return await read_encoded(client, queries, Row.create)
 
 
 def by_key(results: Iterable[Any]) -> dict[str, Row]:

@@ -26,6 +26,8 @@ from statehouse.integrations.langgraph._format.layout import (
     Serialized,
     StoredWrite,
     steps_since_snapshot,
+    writes_prefix_of,
+    written_channels,
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cache import DeltaHistory, GraphCache
@@ -33,6 +35,7 @@ from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Listin
 from statehouse.integrations.langgraph._saver.reader import (
     ANCESTOR_BATCH_SIZE,
     DECODING_ERRORS,
+    PAGE_ROWS_MAX,
     Ancestors,
     ancestors,
     check_not_deleted,
@@ -108,7 +111,7 @@ async def _load(
     if len(walk.records) > _SLOW_LOAD_ANCESTORS:
         _recommend_snapshots(graph, len(walk.records))
     write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
-    writes = _writes_since_seeds(graph, target, walk, write_rows, names)
+    writes = _writes_since_seeds(target, walk, write_rows, names)
     state = cache.get(graph)
     current = NO_ROWS if state is None else state.rows
     seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
@@ -231,7 +234,7 @@ async def _walk(
     metadata = codec.metadata(target.value["metadata"])
     expected = steps_since_snapshot(metadata, names)
     known = {key: record for key, record in listing.records.items() if has_value(record)}
-    walk = await ancestors(client, codec, graph, target, names, expected, known)
+    walk = await ancestors(client, codec, graph, target, names, expected, known, as_rows=True)
     if walk.lost:
         raise LostValueError(
             f"thread {graph.thread}: the history of channel {min(walk.lost)} of checkpoint"
@@ -248,7 +251,7 @@ async def _write_rows(
 
     Those of a line of ancestors are mostly adjacent, and one scan costs much less than one each.
     """
-    rows: dict[str, list[Any]] = {graph.writes(record.value["id"]): [] for record in records}
+    rows: dict[str, list[Any]] = {writes_prefix_of(record.key): [] for record in records}
 
     def add(page: Iterable[Any]) -> None:
         for row in page:
@@ -261,14 +264,14 @@ async def _write_rows(
             add(complete)
             return rows
     while unread:
-        scan = Scan(
-            graph.thread, graph.all_writes, ANCESTOR_BATCH_SIZE, after=max(after, unread[0])
-        )
+        # A step has about one row of writes, unless it runs several tasks.
+        limit = min(len(unread) + ANCESTOR_BATCH_SIZE, PAGE_ROWS_MAX)
+        scan = Scan(graph.thread, graph.all_writes, limit, after=max(after, unread[0]))
         # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
-        page, present = await client.read(scan, Get(graph.thread, target.key))
+        page, present = await cached_rows.read_rows(client, scan, Get(graph.thread, target.key))
         check_not_deleted(graph, present)
         add(page)
-        if len(page) < ANCESTOR_BATCH_SIZE:
+        if len(page) < limit:
             break
         after = page[-1].key
         unread = [prefix for prefix in unread if prefix > after or after.startswith(prefix)]
@@ -310,7 +313,7 @@ async def _seeds(
 
 
 def _writes_since_seeds(
-    graph: GraphKeys, target: Any, walk: Ancestors, rows: dict[str, list[Any]], names: list[str]
+    target: Any, walk: Ancestors, rows: dict[str, list[Any]], names: list[str]
 ) -> list[StoredWrite]:
     """Return the writes to each channel from its seed's checkpoint on, oldest first.
 
@@ -326,7 +329,8 @@ def _writes_since_seeds(
                 unreached.discard(name)
             if name not in unreached and not _has_same_version(child, seed, name):
                 started.add(name)
-        if own_rows := rows[graph.writes(record.value["id"])]:
+        own_rows = rows[writes_prefix_of(record.key)]
+        if any(started.intersection(written_channels(row.key, row.value)) for row in own_rows):
             writes += [write for write in sorted_writes(own_rows) if write.channel in started]
     return writes
 

@@ -14,7 +14,6 @@ from langgraph.checkpoint.base import (
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._bridge import ALL_VALUES, NO_VALUES, read_changed
-from statehouse._values.codec import encode
 from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import batches, query_bytes
@@ -43,7 +42,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
-from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows, lineage_of
 from statehouse.integrations.langgraph._saver.origins import is_witness, origins_of, witness_query
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 
@@ -86,6 +85,11 @@ DECODING_ERRORS: Final = (ValueError, msgspec.DecodeError)
 _RAW: Final = RawCodec()
 
 ANCESTOR_BATCH_SIZE: Final = 100
+"""How many records a walk of unknown length reads at a time."""
+
+PAGE_ROWS_MAX: Final = 1000
+"""The most rows that a load asks for at a time. A busy node throttles a read after 0.2 s of CPU
+time, and needs about half of that for so many rows that it has not verified before."""
 
 LOAD_BYTES_MAX: Final = 100_000_000
 """The limit per read, estimated as if every chunk had the maximum size."""
@@ -440,7 +444,7 @@ def checkpoint_of(
 ) -> CheckpointTuple:
     """Build LangGraph's `CheckpointTuple`. As on PostgreSQL, it names no pruned parent."""
     # The application may change what it gets, and the value of a cached row is shared.
-    content: Any = encode(record.value).decoded() if isinstance(record, Row) else dict(record.value)
+    content: Any = record.encoded.decoded() if isinstance(record, Row) else dict(record.value)
     del content["values"]
     content.pop(RUN_TAGS, None)
     content.pop(UUID_USERS, None)
@@ -478,30 +482,36 @@ async def ancestors(
     channels: Iterable[str],
     expected: int = 0,
     prefetched: Mapping[str, Any] = NO_ROWS,
+    *,
+    as_rows: bool = False,
 ) -> Ancestors:
     """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
 
     `expected` is the likely length of the walk. It only limits how far reads look ahead. Without
     a codec, the walk ends at a checkpoint that is stored as a single value. `prefetched` has
-    records that were just read, by key.
+    records that were just read, by key. With `as_rows`, each record that it reads is a `Row`, which
+    is cheaper than a `StateResult`, but has no version for a commit to depend on.
     """
     records: list[Any] = []
     seeds, remaining = dict[str, Any](), set(channels)
-    visited = {record.value["id"]}
+    lineage = lineage_of(record)
+    visited = {lineage.id}
     restored_at: dict[str, list[int]] = {name: [] for name in remaining}
-    while remaining and record.value["parent"] and record.value["parent"] not in visited:
-        for name in remaining.intersection(record.value.get(RESTORED_SEEDS, ())):
+    while remaining and lineage.parent and lineage.parent not in visited:
+        for name in remaining.intersection(lineage.restored_seeds):
             restored_at[name].append(record.commit_ts)
-        visited.add(record.value["parent"])
-        key = graph.checkpoint(record.value["parent"])
+        visited.add(lineage.parent)
+        key = graph.checkpoint(lineage.parent)
         if key not in prefetched:
-            prefetched = await read_ancestors(client, graph, key, expected - len(records))
+            unread = expected - len(records)
+            prefetched = await read_ancestors(client, graph, key, unread, as_rows=as_rows)
         if key not in prefetched:
             lost = await _written_before(client, codec, graph, record, remaining)
             return Ancestors(records, seeds, lost, restored_at)
         record = prefetched[key]
         records.append(record)
-        stored = record.value["values"]
+        lineage = lineage_of(record)
+        stored = lineage.values
         if WHOLE_CHECKPOINT in stored:
             if codec is None:
                 break
@@ -524,13 +534,20 @@ async def _written_before(
 
 
 async def read_ancestors(
-    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int, at: int | None = None
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    key: str,
+    expected: int,
+    at: int | None = None,
+    *,
+    as_rows: bool = False,
 ) -> dict[str, Any]:
-    """Read a record and a batch of its likely ancestors, by key. See `ancestors` for `expected`."""
-    limit = expected if 0 < expected < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
+    """Read a record and a batch of its likely ancestors, by key. See `ancestors` for options."""
+    limit = min(expected, PAGE_ROWS_MAX) if expected > 0 else ANCESTOR_BATCH_SIZE
     # Ids increase over time, so most ancestors sort just before this key.
-    earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
-    record, others = await client.read(Get(graph.thread, key), earlier_scan, at=at)
+    earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key, at=at)
+    read = cached_rows.read_rows if as_rows else AsyncStatehouse.read
+    record, others = await read(client, Get(graph.thread, key, at=at), earlier_scan)
     return {row.key: row for row in (record, *others) if row.exists}
 
 
