@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final
+from unittest.mock import patch
 
 import numpy as np
 import psutil
@@ -161,9 +162,23 @@ class Application:
 
     # -- A deep agent that wrote a file in its first turn
 
-    async def add_turns(self, _start: int, end: int) -> None:
+    async def add_turns(self, end: int) -> None:
         while self._turns < end:
             await self.turn()
+
+    async def add_turns_without_files(self, end: int) -> None:
+        """Like `add_turns`, but skip loading the files, which is what makes a long thread slow.
+
+        It stores the same as long as no turn reads a file, and no snapshot of them is due.
+        """
+        load = self._saver.get_delta_channel_history
+
+        def load_messages(*, config: Any, channels: list[str]) -> dict[str, Any]:
+            others = [name for name in channels if name != "files"]
+            return {"files": {"writes": []}, **load(config=config, channels=others)}
+
+        with patch.object(self._saver, "get_delta_channel_history", load_messages):
+            await self.add_turns(end)
 
     async def turn(self) -> None:
         self._agent.invoke({"messages": [_text(100) if self._turns else "Plan"]}, _THREAD)
@@ -171,7 +186,9 @@ class Application:
 
     async def get_state(self) -> None:
         values = self._agent.get_state(_THREAD).values
-        _expect((len(values["messages"]), list(values["files"])), (4 * self._turns, ["/plan.md"]))
+        _expect(len(values["messages"]), 4 * self._turns)
+        # After some 500 turns, the agent also saves the messages that it summarizes in a file.
+        _expect("/plan.md" in values["files"], True)
 
     async def history(self) -> None:
         _expect(len(list(self._agent.get_state_history(_THREAD, limit=10))), 10)
@@ -179,6 +196,17 @@ class Application:
     async def filtered_history(self) -> None:
         states = self._agent.get_state_history(_THREAD, filter={"step": 1}, limit=1)
         _expect([state.metadata["step"] for state in states], [1])
+
+    # -- A chat without delta channels, whose turn is so cheap that any added work shows
+
+    async def start_chat(self) -> None:
+        reply = {"messages": [("ai", "Hello.")]}
+        self._chat = _graph(lambda _: reply, checkpointer=self._saver)
+        self._chat_config = {"configurable": {"thread_id": uuid.uuid4().hex}}
+        await self.chat_turn()
+
+    async def chat_turn(self) -> None:
+        self._chat.invoke({"messages": [_text(100)]}, self._chat_config)
 
     # -- The store
 

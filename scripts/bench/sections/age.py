@@ -61,8 +61,6 @@ class Dimension(NamedTuple):
     quick_sizes: tuple[int, ...]
     calls: Mapping[str, str]
     """The name of each row, by the method that it measures."""
-    target: Target | None = None
-    """For each of those calls, at the largest size."""
 
 
 DIMENSIONS: Final = (
@@ -160,11 +158,11 @@ def started(
         }
 
 
-def _call_all(systems: Mapping[str, System], method: str, *arguments: object) -> None:
+def call_all(systems: Mapping[str, System], method: str, *arguments: object) -> None:
     workers.call_all([system.load for system in systems.values()], method, *arguments)
 
 
-def _settle(systems: Mapping[str, System]) -> None:
+def settle(systems: Mapping[str, System]) -> None:
     """Wait for the work that follows writes, which would be counted for the next call."""
     for server, _ in systems.values():
         if isinstance(server, PostgresqlServer):
@@ -178,7 +176,7 @@ def _settle(systems: Mapping[str, System]) -> None:
     raise BenchmarkError("a server does not become idle")
 
 
-def _sample_cold(system: System, method: str, namespace: str) -> dict[str, float]:
+def sample_cold(system: System, method: str, namespace: str) -> dict[str, float]:
     server, load = system
     load.call("connect", namespace)
     (before_bytes,) = load.call("received_bytes")
@@ -190,31 +188,30 @@ def _sample_cold(system: System, method: str, namespace: str) -> dict[str, float
     return {"ms": used_s * 1000, "MB": (after_bytes - before_bytes) / 1e6}
 
 
-def _cold_calls(
+def cold_calls(
     run: Run, systems: Mapping[str, System], method: str, namespace: str = "default"
 ) -> dict[str, Samples]:
     """Measure a call by workers that have not seen the data, on servers that have."""
-    _call_all(systems, method)
+    call_all(systems, method)
     samplers = {
-        name: partial(_sample_cold, system, method, namespace) for name, system in systems.items()
+        name: partial(sample_cold, system, method, namespace) for name, system in systems.items()
     }
     return run.paired(samplers, at_full_load=True)
 
 
-def grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
+def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
     """Add data up to each of a dimension's sizes, and measure its calls there."""
     sizes = dimension.quick_sizes if run.quick else dimension.sizes
     rows: dict[str, list[Row]] = {method: [] for method in dimension.calls}
     for start, size in pairwise((0, *sizes)):
         title = dimension.title.format(size)
         log(title)
-        _call_all(systems, "connect")
-        _call_all(systems, dimension.add, start, size)
-        _settle(systems)
+        call_all(systems, "connect")
+        call_all(systems, dimension.add, start, size)
+        settle(systems)
         for method, name in dimension.calls.items():
-            samples = _cold_calls(run, systems, method)
-            target = dimension.target if size == sizes[-1] else None
-            rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"], target))
+            samples = cold_calls(run, systems, method)
+            rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"]))
             if method == "ls" and size == sizes[-1]:
                 target = Target(2 * size * FILE_BYTES / 1e6)
                 rows[method].append(Row(f"{title}: what it receives", "MB", samples["MB"], target))
@@ -228,7 +225,7 @@ def _calls(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
     for dimensions in (others, [users]):
         with started(run, releases, postgres) as systems:
             for dimension in dimensions:
-                yield from grow(run, systems, dimension)
+                yield from _grow(run, systems, dimension)
 
 
 def _memory_mib(systems: Mapping[str, System]) -> Samples:
@@ -238,14 +235,14 @@ def _memory_mib(systems: Mapping[str, System]) -> Samples:
 def _worker_memory(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
     young, old = (3, 20) if run.quick else (30, 3000)
     with started(run, releases, postgres) as systems:
-        _call_all(systems, "connect", "default", True)
-        _call_all(systems, "add_customers", 0, young)
+        call_all(systems, "connect", "default", True)
+        call_all(systems, "add_customers", 0, young)
         first = _memory_mib(systems)
         # PostgreSQL's saver and store have no cache, and indexing the vectors would take minutes.
         ours = {name: systems[name] for name in releases}
         for start in range(young, old, CUSTOMERS_PER_CALL):
             log(f"{start:,} of {old:,} customers")
-            _call_all(ours, "add_customers", start, min(old, start + CUSTOMERS_PER_CALL))
+            call_all(ours, "add_customers", start, min(old, start + CUSTOMERS_PER_CALL))
         last = _memory_mib(ours)
     yield Row(f"A worker's memory after {young:,} customers", "MiB", first)
     target = Target(round(first[STATEHOUSE][0]) + 150)
@@ -258,18 +255,18 @@ def _trace(run: Run, releases: Releases) -> Iterator[Row]:
     # So few hours are no jump of the date, after which a node would delay its retention.
     offset_s = -3 * int(KEPT_HISTORY.total_seconds())
     with started(run, releases, clock_offset_s=offset_s) as systems:
-        _call_all(systems, "connect")
-        _call_all(systems, "add_removed_threads", count)
+        call_all(systems, "connect")
+        call_all(systems, "add_removed_threads", count)
         for server, _ in systems.values():
             server.clock_offset_s = 0
             server.restart()
         for namespace in ("young", "default"):
-            _call_all(systems, "connect", namespace)
-            _call_all(systems, "add_live_threads")
-        _call_all(systems, "wait_for_retention")
-        _settle(systems)
-        old = _cold_calls(run, systems, "trace")["ms"]
-        young = _cold_calls(run, systems, "trace", "young")["ms"]
+            call_all(systems, "connect", namespace)
+            call_all(systems, "add_live_threads")
+        call_all(systems, "wait_for_retention")
+        settle(systems)
+        old = cold_calls(run, systems, "trace")["ms"]
+        young = cold_calls(run, systems, "trace", "young")["ms"]
     yield Row("A trace beside no removed threads", "ms", young)
     yield Row(f"A trace beside {count:,} removed threads", "ms", old)
 
