@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -35,6 +35,8 @@ class Codec:
     """Serializes values with a LangGraph serializer, and metadata as JSON where possible."""
 
     serde: Any
+    builds_objects: ClassVar[bool] = True
+    """Whether `loads` builds the application's objects, which may lack some of what is stored."""
 
     def pack(self, key: str, value: Any, **header: Any) -> Packed:
         """Serialize a value, with extra header fields."""
@@ -88,6 +90,8 @@ class Codec:
 
 class RawCodec(Codec):
     """Reads and writes values as `Serialized`, byte for byte."""
+
+    builds_objects = False
 
     def __init__(self) -> None:
         super().__init__(_PassThrough())
