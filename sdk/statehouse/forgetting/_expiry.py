@@ -59,6 +59,7 @@ SpareReason = Literal[
     "denied",
     "shared",
     "uncertain",
+    "missing-metadata",
     "own-keys",
 ]
 """Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
@@ -195,7 +196,9 @@ async def _select_idle(
         item = await selector.examine(agent_id)
         if item is None:
             continue
-        if item.state != "selected":
+        if await selector.missing_names(agent_id):
+            yield thread, "missing-metadata"
+        elif item.state != "selected":
             yield thread, "uncertain"
         elif await _is_another_users_too(selector, agent_id):
             yield thread, "shared"

@@ -89,6 +89,7 @@ class Planner:
         self._unknown: list[str] = []
         self._shared_stores: list[str] = []
         self._taken_for_others: set[Address] = set()
+        self._has_thread_without_tenant = False
 
         # The work that is left. An entry leaves its list when it is handled.
         self._new_proposals: list[Item] = []
@@ -132,7 +133,8 @@ class Planner:
                 self._note_unknown(shared_store_problem(agent_id))
         report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
         report = replace(report, written_by_others=self._names_taken_for_others())
-        if self._request.filter and not report.has_thread:
+        # The customer may have only threads without a tenant, and the operator may keep them all.
+        if self._request.filter and not (report.has_thread or self._has_thread_without_tenant):
             return replace(report, may_be_mistyped=await self._may_be_mistyped(now))
         return report
 
@@ -147,8 +149,11 @@ class Planner:
         """Add the threads that the filter matches and the memories that the request names."""
         found = []
         for item in await self._threads.select(now):
-            is_certain = item.kind == "agent" and await self._has_only_memory_files(item)
-            found.append(replace(item, state="selected", why="") if is_certain else item)
+            if await self._threads.missing_names(item.address.agent_id):
+                self._has_thread_without_tenant = True
+            elif item.kind == "agent" and await self._has_only_memory_files(item):
+                item = replace(item, state="selected", why="")
+            found.append(item)
         for name in self._request.memories:
             found += await self._named_memories(name)
         selected = []

@@ -126,6 +126,15 @@ class ThreadHistory:
             pairs.update(self._without_deleted_labels(run).pairs())
         return pairs.issuperset(self._without_users(wanted).pairs())
 
+    def names_never_had(self, wanted: Labels) -> list[str]:
+        """Return the wanted metadata names of which the thread has never had any value."""
+        all_labels = (self.last_labels, *self.runs)
+        names = []
+        for name in self._without_users(wanted).metadata:
+            if not any(value for labels in all_labels for value in labels.metadata.get(name, ())):
+                names.append(name)
+        return names
+
     def has_newer_value(self, wanted: Labels) -> bool:
         """Return whether the latest run to set one of the wanted names gave it another value."""
         for name, wanted_values in self._without_users(wanted).metadata.items():

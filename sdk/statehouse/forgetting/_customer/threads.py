@@ -19,6 +19,10 @@ A "user name" is a metadata name that identifies users, such as `user_id` or `la
 `expire` reject any other. With a status or a time, only what `find_threads` lists for the whole
 filter can match, so the user must then be under a name by which the listing finds them.
 
+A filter may have a user and other metadata, as in `tenant=acme user_id=7`. A thread of user 7 that
+never had a tenant may be from before the application passed one, or be another tenant's. So it is
+proposed, if it meets the other conditions.
+
 `ThreadSelector.select` works in two steps. Queries in the node first narrow all agents down to a
 few *candidates*, which may include too many but never too few. Then `examine` reads the history of
 each candidate, and has one of three results:
@@ -33,6 +37,7 @@ only if it certainly matches and is not shared, and its forks are then erased wi
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
@@ -52,6 +57,7 @@ from statehouse.forgetting._customer.model import (
     SEARCHED_CHARS_MAX,
     Address,
     Item,
+    ItemKind,
     batched,
     identifying_conditions,
     user_conditions,
@@ -78,6 +84,7 @@ class ThreadSelector:
         self._filter = thread_filter
         self._histories: dict[str, ThreadHistory] = {}
         self._listed: set[str] = set()
+        self._listed_without_tenant: set[str] = set()
 
         # Users match at any point in history and other labels only at its end, so the filter's
         # metadata is split: `user_id=u1 plan=free` into {"user_id": "u1"} and {"plan": "free"}.
@@ -113,6 +120,11 @@ class ThreadSelector:
         """Return the threads that are listed for the filter, and those that once may have been."""
         listing = await find_threads(self._client, **self._filter.arguments(now))
         self._listed = {thread.agent_id for thread in listing}
+        if self._requires_listing and self.may_name_tenant:
+            where = tuple(f"{name}={user_id}" for name, user_id in self._wanted_users.items())
+            arguments = replace(self._filter, where=where).arguments(now)
+            listing = await find_threads(self._client, **arguments)
+            self._listed_without_tenant = {thread.agent_id for thread in listing}
         return self._listed | await self._candidates_in_history()
 
     async def _candidates_in_history(self) -> set[str]:
@@ -175,11 +187,16 @@ class ThreadSelector:
         """Return a candidate as a selected or proposed item, or None if it does not match."""
         address = Address(agent_id)
         history = await self.history_of(agent_id)
+        missing_names = await self.missing_names(agent_id)
+        metadata = self._wanted_labels.metadata
+        kept = {name: values for name, values in metadata.items() if name not in missing_names}
+        wanted = Labels(kept, self._wanted_labels.tags)
 
         # The listing proves every condition, except that the metadata is still the latest. For any
         # other candidate, such as a deleted thread, the history has to prove them.
         if agent_id not in self._listed:
-            if self._requires_listing:
+            is_listed_otherwise = bool(missing_names) and agent_id in self._listed_without_tenant
+            if self._requires_listing and not is_listed_otherwise:
                 return None
             if not (self._had_framework(history) and self._had_users(history)):
                 # A thread with no known user and unreadable metadata may be anyone's. For example,
@@ -190,14 +207,21 @@ class ThreadSelector:
                     why = "its metadata cannot be read, so its user is unknown"
                     return Item("thread", address, why=why, state="proposed")
                 return None
-            if not history.has_labels(self._wanted_labels):
+            if not history.has_labels(wanted):
                 return None
 
         # A LangGraph thread keeps the labels of all its runs. After a run with plan=free and then
         # one with plan=pro it has both, but `plan=free` must not erase a customer who has upgraded.
-        if history.has_newer_value(self._wanted_labels):
+        if history.has_newer_value(wanted):
             return None
 
+        if missing_names:
+            why = (
+                f"it has the customer's id, but never had {' or '.join(missing_names)}, so it may"
+                " be someone else's"
+            )
+            kind: ItemKind = "thread" if history.is_thread else "agent"
+            return Item(kind, address, why=why, state="proposed")
         if not history.is_thread:
             # For example, the application's own agent `account-u1` with the attribute user_id=u1.
             why = "it is not a thread, but its attributes match"
@@ -207,6 +231,13 @@ class ThreadSelector:
             why = "it has had several values of that metadata, and the latest is unknown"
             return Item("thread", address, why=why, state="proposed")
         return Item("thread", address, state="selected")
+
+    async def missing_names(self, agent_id: str) -> list[str]:
+        """Return the metadata beside the filter's user that a thread of that user never had."""
+        history = await self.history_of(agent_id)
+        if agent_id in self._listed or not (self.may_name_tenant and self._had_users(history)):
+            return []
+        return history.names_never_had(self._wanted_labels)
 
     def _had_framework(self, history: ThreadHistory) -> bool:
         """Return whether the filter's framework ever wrote a thread. True if it names none."""
