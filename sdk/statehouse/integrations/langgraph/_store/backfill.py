@@ -20,7 +20,7 @@ async def backfill(
     on_progress: Callable[[Backfill], object] | None,
     is_blocking: bool,
 ) -> Backfill:
-    """Embed those of the items that the index's model has not embedded."""
+    """Embed the items that the index's model has not embedded, or whose fields have changed."""
     models = {index.embedder.model}
     if await _has_computed_imported_vectors(index, items, is_blocking):
         models.add(UNKNOWN_MODEL)
@@ -41,7 +41,7 @@ async def _has_computed_imported_vectors(
     """One item stands for all, because their source could hold the vectors of only one model."""
     for item in items:
         is_imported = bool(item.vector_fields) and item.row.embedding.model == UNKNOWN_MODEL
-        if is_imported and index.fields_of(item.value, item.details):
+        if is_imported and index.fields_of(item.value, item.details_of_vectors):
             return await index.has_computed(item, is_blocking)
     return False
 
@@ -55,7 +55,17 @@ async def _new_attachments(
         embedding = item.row.embedding
         if not (embedding and embedding.model in models and embedding.dims == index.embedder.dims):
             to_embed.append(item)
-        elif not item.vector_fields:
+        elif item.vector_fields:
+            # An imported item may have had its own `index=`, which its source did not record.
+            is_imported = embedding.model == UNKNOWN_MODEL
+            fields = index.fields_of(item.value, item.details)
+            if is_imported or set(fields) == set(item.vector_fields):
+                continue
+            if fields:
+                to_embed.append(item)
+            else:
+                attachments.append((item, item.attachment_with(None, [])))
+        else:
             # 0.4.0 did not record the fields, which an export needs.
             fields = index.fields_of(item.value, item.details)
             if len(fields) == vector_count(embedding):

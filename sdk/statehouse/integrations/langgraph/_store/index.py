@@ -101,12 +101,13 @@ class StoreIndex:
 
     async def has_computed(self, item: StoredItem, is_blocking: bool) -> bool:
         """Return whether this model computed an item's vectors, by embedding the item again."""
-        (computed,) = await self.embed([(item.value, item.details)], is_blocking)
+        details = item.details_of_vectors
+        (computed,) = await self.embed([(item.value, details)], is_blocking)
         if computed is None or computed.dims != item.row.embedding.dims:
             return False
         stored = dict(of_embedding(item.row.embedding, item.vector_fields))
         cosines = []
-        for field, vector in of_embedding(computed, self.fields_of(item.value, item.details)):
+        for field, vector in of_embedding(computed, self.fields_of(item.value, details)):
             if field in stored:
                 cosines.append(sum(x * y for x, y in zip(vector, stored[field], strict=True)))
         return min(cosines, default=0) >= _SAME_MODEL_COSINE

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import json
+import re
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
@@ -80,6 +81,13 @@ class StoredItem:
         return fields if embedding and len(fields) == vector_count(embedding) else []
 
     @property
+    def details_of_vectors(self) -> dict[str, Any]:
+        """Details with an `index=` that selects the texts of its present vectors."""
+        # The texts of a path that has several are numbered, as in "notes[*].0".
+        paths = [re.sub(r"\.\d+$", "", field) for field in self.vector_fields]
+        return {"index": list(dict.fromkeys(paths))}
+
+    @property
     def created_at(self) -> datetime:
         """When it was first put."""
         return self._time("created_at")
@@ -89,7 +97,7 @@ class StoredItem:
         """When it was last put. A backfill does not count."""
         return self._time("updated_at")
 
-    def attachment_with(self, embedding: Embedding, fields: list[str]) -> bytes:
+    def attachment_with(self, embedding: Embedding | None, fields: list[str]) -> bytes:
         """Return its attachment with new vectors, for a version that must keep its times."""
         times = {"created_at": self.created_at, "updated_at": self.updated_at}
         details = self.details | {name: time.isoformat() for name, time in times.items()}

@@ -144,10 +144,12 @@ class StatehouseStore(SqlReplacement, BaseStore):
         namespace_prefix: tuple[str, ...] = (),
         on_progress: Callable[[Backfill], object] | None = None,
     ) -> Backfill:
-        """Embed the items that the index's model has not embedded, such as edited ones.
+        """Embed the items that the index's model has not embedded, or whose fields have changed.
 
         They keep their `updated_at`, writer and expiry time. Call it again to resume. Imported
         vectors do not name their model, so one such item is embedded to see whether it is this one.
+        If it is, they stay, whatever their fields. Any other item loses its vectors if it has none
+        of the indexed fields.
 
         Args:
             namespace_prefix: Only the items in or below this namespace.
