@@ -10,7 +10,8 @@ from statehouse import conversations
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings
-from statehouse.conversations.model import INPUT, Conversation, Message, Step
+from statehouse.conversations._threads.last_answer import page_answer
+from statehouse.conversations.model import INPUT, Conversation, Step
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder import removals, request_summary
 from statehouse.integrations.langgraph._decoder.request_summary import (
@@ -169,13 +170,9 @@ class ThreadRequests:
             notice += " These are the latest calls that were recorded earlier in its run:"
         return _Found(earlier.records, notice)
 
-    def _last_answer(self) -> Message | None:
-        answers = [message for message in self._page.messages if message.role == "assistant"]
-        return answers[-1] if answers else None
-
     def _tokens_line(self) -> str:
         """A count that is too low shows that the provider has cut the request."""
-        answer = self._last_answer()
+        answer = page_answer(self._page)
         if answer is None or answer.usage is None or not answer.usage.input_tokens:
             return ""
         tokens = counted(answer.usage.input_tokens, "input token")
@@ -183,7 +180,7 @@ class ThreadRequests:
 
     def _update_notice(self) -> str:
         """Say so if the last answer was written or edited from outside a run, as by a person."""
-        answer = self._last_answer()
+        answer = page_answer(self._page)
         for step in self._page.steps:
             if answer is not None and step.id == answer.step_id:
                 return request_summary.update_notice(step, answer)

@@ -17,6 +17,7 @@ from statehouse._search.text import STOP_WORDS
 from statehouse._text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
+from statehouse.conversations._formats.content import is_unreadable
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations._threads.threads import labels_at
@@ -390,8 +391,9 @@ async def turn_inputs(client: AsyncStatehouse, commit: AgentCommit) -> TurnInput
                 with_abandoned=False,
             )
             page = await request
-            inputs = _inputs_of_last_turn(_messages_leading_to(step, page))
-            if inputs.question or page.earlier is None:
+            messages = _messages_leading_to(step, page)
+            inputs = _inputs_of_last_turn(messages)
+            if inputs.question or page.earlier is None or any(map(is_unreadable, messages)):
                 break
     return inputs
 
@@ -403,6 +405,9 @@ def _inputs_of_last_turn(messages: Sequence[Message]) -> TurnInputs:
     for message in messages:
         if message.role == "user" and message.text and not message.is_internal:
             question = message.text
+            tool_results.clear()
+        elif is_unreadable(message):  # It may be a later question.
+            question = ""
             tool_results.clear()
         elif message.role == "tool":
             tool_results.append(message)

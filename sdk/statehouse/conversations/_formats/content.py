@@ -121,6 +121,11 @@ def unreadable(placeholder: Placeholder, message_id: str = "") -> Message:
     return Message(role="unknown", text=placeholder, id=message_id)
 
 
+def is_unreadable(message: Message) -> bool:
+    """Return whether a message stands for unreadable ones, which may be of any role."""
+    return message.role == "unknown" and isinstance(message.text, Placeholder)
+
+
 def count_of(value: Any) -> int:
     """Return a token count, or 0 if the value is not a valid count."""
     return value if isinstance(value, int) and 0 <= value < 2**63 else 0

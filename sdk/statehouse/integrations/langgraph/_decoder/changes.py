@@ -199,7 +199,7 @@ class MessageChannel:
             return Change([], await self.messages(child), is_reset=True)
         change = None
         if parent is not None:
-            if self.name in child.deltas:
+            if child.rebuilds(self.name):
                 # `update_state` mostly edits a message, which may be from before the first edge.
                 if child.source != "update":
                     change = await self._delta_change(parent)
@@ -222,9 +222,11 @@ class MessageChannel:
         """Return all messages of a checkpoint."""
         if checkpoint is None:
             return []
-        if self.name in checkpoint.deltas:
+        if checkpoint.rebuilds(self.name):
             return await self._rebuild(checkpoint)
         (value,) = await self._reader.values([(checkpoint, self.name)])
+        if value is None and checkpoint.metadata_loss and checkpoint.unlisted:
+            value = checkpoint.metadata_loss  # The messages may be in a delta channel.
         if isinstance(value, Placeholder):
             return [unreadable(value, f"{checkpoint.versions.get(self.name, checkpoint.id)}")]
         if pointer := _transcript_pointer(value):
@@ -377,11 +379,11 @@ class MessageChannel:
         """Return whether to take a change from the writes, even if either end is a snapshot."""
         if not self._trusts_writes or parent is None or parent.loss or child.source != "loop":
             return False
-        if self.name in child.deltas:
+        if child.rebuilds(self.name):
             return True
         # With `durability="exit"`, the writes of a run that ends in a snapshot are not stored.
         (tasks,) = await self._reader.tasks([parent])
-        return self.name in parent.deltas and child.step == parent.step + 1 and bool(tasks)
+        return parent.rebuilds(self.name) and child.step == parent.step + 1 and bool(tasks)
 
     def _is_cleared_by(self, tasks: Sequence[Task]) -> bool:
         """Return whether some tasks replace the whole list."""
@@ -402,7 +404,7 @@ class MessageChannel:
             for index in reversed(range(len(tasks))):
                 if self._is_cleared_by(tasks[index]):
                     return tasks[index:]
-                if self.name not in chain[index].deltas:
+                if not chain[index].rebuilds(self.name):
                     return None
             if len(chain) < count:
                 return None
@@ -415,7 +417,7 @@ class MessageChannel:
         count = _FIRST_LOOKBACK
         while True:
             chain = await self._reader.ancestry(checkpoint, count)
-            snapshots = [index for index, item in enumerate(chain) if self.name not in item.deltas]
+            snapshots = [index for index, item in enumerate(chain) if not item.rebuilds(self.name)]
             if snapshots or len(chain) < count:
                 break
             count *= 8

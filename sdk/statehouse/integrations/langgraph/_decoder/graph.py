@@ -46,6 +46,7 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     time_of_id,
     unpack_records,
+    without_value,
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.models.history import KeyVersion
@@ -123,6 +124,8 @@ class Checkpoint:
     """Whether LangGraph.js wrote it."""
     restored_seeds: list[Any] = field(default_factory=list)
     """The delta channels whose last snapshot its commit stored again."""
+    metadata_loss: Placeholder | None = None
+    """Why its metadata cannot be read, as when it is encrypted. `deltas` is then unknown."""
 
     @property
     def stored_channels(self) -> list[str]:
@@ -184,6 +187,23 @@ class Checkpoint:
     def deltas(self) -> set[str]:
         """The channels whose value must be rebuilt from writes."""
         return set(as_dict(delta_channels(self.metadata))) - self.descriptors.keys()
+
+    @property
+    def unlisted(self) -> set[str]:
+        """The application's channels that have a version and no value, and are not in `deltas`."""
+        return without_value(self.versions, self.stored_channels) - self.deltas
+
+    @property
+    def may_omit_deltas(self) -> bool:
+        """Whether `update_state` may have written it, which listed none before LangGraph 1.2.13."""
+        return self.source in ("update", "fork", "input")
+
+    def rebuilds(self, channel: str) -> bool:
+        """Return whether the conversation's channel must be rebuilt from writes.
+
+        Any other channel without a value may just be empty, as an `EphemeralValue` is.
+        """
+        return channel in self.deltas or (self.may_omit_deltas and channel in self.unlisted)
 
 
 @dataclass(slots=True)
@@ -597,6 +617,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
         record = msgspec.convert(row.value, _CheckpointRecord)
         check_layout_field(row.key, row.value)
         _check_descriptors(record)
+        metadata = _metadata_of(record.metadata)
         return Checkpoint(
             id=checkpoint_id,
             commit_ts=row.commit_ts,
@@ -605,7 +626,8 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             descriptors=record.values,
             versions=as_dict(record.channel_versions),
             versions_seen=as_dict(record.versions_seen),
-            metadata=_metadata_of(record.metadata),
+            metadata=as_dict(metadata),
+            metadata_loss=metadata if isinstance(metadata, Placeholder) else None,
             format=record.v,
             tags=as_list(record.run_tags),
             uuid_users={
@@ -627,8 +649,8 @@ def _check_descriptors(record: _CheckpointRecord) -> None:
         raise ValueError("invalid number of chunks")
 
 
-def _metadata_of(stored: Any) -> dict[str, Any]:
+def _metadata_of(stored: Any) -> Any:
     match stored:
         case {"serialized": [str(kind), str(data)]} if len(stored) == 1:
-            return as_dict(loads(kind, base64.b64decode(data)))
-    return as_dict(stored)
+            return loads(kind, base64.b64decode(data))
+    return stored

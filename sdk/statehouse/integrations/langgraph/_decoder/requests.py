@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_text, plain
+from statehouse.conversations._threads.last_answer import page_answer
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Message, Placeholder, Step
@@ -279,10 +280,9 @@ def steps_by_end(steps: Iterable[Step]) -> Iterator[Step]:
 
 def answering_step(page: Conversation) -> Step | None:
     """Return the step that first wrote a page's last answer, which may be in a subgraph."""
-    answers = [message for message in page.messages if message.role == "assistant"]
-    if not answers:
+    answer = page_answer(page)
+    if answer is None:
         return None
-    answer = answers[-1]
     for step in steps_by_end(page.steps):
         # A subgraph's caller repeats the message, and a guardrail may edit it.
         has_answer = answer.id and any(message.id == answer.id for message in step.messages)

@@ -57,19 +57,34 @@ async def other_state(reader: GraphReader, checkpoint: Checkpoint, channel: str)
 
 async def message_channel(reader: GraphReader, checkpoint: Checkpoint) -> str:
     """Return the channel with the conversation. Of several lists, it is the one that gets input."""
-    usual = await _usual_channel(reader, checkpoint)
+    deltas = checkpoint.deltas | await omitted_deltas(reader, checkpoint)
+    usual = await _usual_channel(reader, checkpoint, deltas)
     if reader.keys.ns or usual == PREVIOUS:
         return usual
-    others = [name for name in _channels(checkpoint) if _may_be_list(checkpoint, name)]
+    others = [name for name in _channels(checkpoint) if _may_be_list(checkpoint, name, deltas)]
     others = [name for name in others if name != usual]
     if not others or (others == [FILES] and is_deep_agent(checkpoint)):
         return usual
     return await _input_channel(reader, checkpoint, [usual, *others]) or usual
 
 
-def _may_be_list(checkpoint: Checkpoint, channel: str) -> bool:
+async def omitted_deltas(reader: GraphReader, checkpoint: Checkpoint) -> set[str]:
+    """Return the channels that may be delta channels, although an update does not list them.
+
+    A run lists them all, so one that the last run left unlisted is just empty.
+    """
+    names = set(filter(checkpoint.is_state, checkpoint.unlisted))
+    if not (checkpoint.may_omit_deltas and names):
+        return set()
+    for earlier in reversed(await reader.ancestry(checkpoint, _RECENT_CHECKPOINTS)):
+        if earlier.source == "loop":
+            return names - earlier.unlisted
+    return names
+
+
+def _may_be_list(checkpoint: Checkpoint, channel: str, deltas: set[str]) -> bool:
     is_list = checkpoint.is_array(channel) and not checkpoint.is_empty_list(channel)
-    return checkpoint.is_state(channel) and (is_list or channel in checkpoint.deltas)
+    return checkpoint.is_state(channel) and (is_list or channel in deltas)
 
 
 async def _input_channel(reader: GraphReader, checkpoint: Checkpoint, names: list[str]) -> str:
@@ -86,7 +101,7 @@ async def _input_channel(reader: GraphReader, checkpoint: Checkpoint, names: lis
                     return name
     # With `durability="exit"` no input is stored, and a mere string may or may not be a message.
     for name in names:
-        if name in checkpoint.deltas:
+        if checkpoint.rebuilds(name):
             break  # It would have to be rebuilt.
         opening = await MessageChannel(reader, name, _strict_message).opening(checkpoint)
         if any(message.role == "user" for message in opening):
@@ -109,7 +124,7 @@ def _strict_message(value: Any) -> Message:
     return message_of(value) if is_message(value) else Message("unknown")
 
 
-async def _usual_channel(reader: GraphReader, checkpoint: Checkpoint) -> str:
+async def _usual_channel(reader: GraphReader, checkpoint: Checkpoint, deltas: set[str]) -> str:
     """Return `messages` unless it is empty, and otherwise the first channel that has messages."""
     channels = _channels(checkpoint)
     if MESSAGES in channels and not checkpoint.is_empty_list(MESSAGES):
@@ -125,7 +140,7 @@ async def _usual_channel(reader: GraphReader, checkpoint: Checkpoint) -> str:
         for task in tasks
         for name, value in task.writes
         if checkpoint.is_state(name)
-        and (name in checkpoint.deltas or name == PREVIOUS or checkpoint.is_empty_list(name))
+        and (name in deltas or name == PREVIOUS or checkpoint.is_empty_list(name))
         and _has_messages(name, [value] if is_message(value) else value)
     )
     return next(names, MESSAGES)

@@ -43,7 +43,11 @@ from statehouse.integrations.langgraph._decoder.outline import (
 from statehouse.integrations.langgraph._decoder.redaction import redacted_record
 from statehouse.integrations.langgraph._decoder.resume_code import code_of_resume
 from statehouse.integrations.langgraph._decoder.serialization import MESSAGES
-from statehouse.integrations.langgraph._decoder.state import message_channel, other_state
+from statehouse.integrations.langgraph._decoder.state import (
+    message_channel,
+    omitted_deltas,
+    other_state,
+)
 from statehouse.integrations.langgraph._decoder.steps import (
     StepBuilder,
     is_separate_input,
@@ -116,7 +120,7 @@ class LangGraphDecoder(Decoder):
                 return messages
         # Retention may have trimmed the values of the first checkpoints.
         latest = await reader.latest(1)
-        is_cheap = latest and MESSAGES not in latest.deltas
+        is_cheap = latest and not latest.rebuilds(MESSAGES)
         messages = await _opening(reader, latest) if latest and is_cheap else []
         if any(message.role == "user" for message in messages) or not earliest or is_unreadable:
             return messages
@@ -265,8 +269,10 @@ class LangGraphDecoder(Decoder):
         if head is None or head.loss:
             return False
         name = await message_channel(reader, head)
-        if name in head.deltas:
+        if head.rebuilds(name):
             return True
+        if name not in head.versions and await omitted_deltas(reader, head):
+            return True  # One of them may have the conversation, in writes that cannot be read.
         (tasks,) = await reader.tasks([head])
         return name != PREVIOUS and any(task.values(name) for task in tasks)
 
@@ -654,7 +660,7 @@ def _with_stored_outcome(edges: Sequence[Edge], channel_name: str) -> list[Check
         if parent is None or START in parent.stored_channels:
             continue
         runs_nodes = parent.source in ("loop", "fork") and child.source in ("loop", "fork")
-        if runs_nodes and channel_name not in parent.deltas | child.deltas:
+        if runs_nodes and not (parent.rebuilds(channel_name) or child.rebuilds(channel_name)):
             parents.append(parent)
     return parents
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.deleted import check_not_erased
+from statehouse.conversations._threads.last_answer import page_answer
 from statehouse.conversations._threads.reading import list_paths, read
 from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Conversation, Step
 from statehouse.errors import InvalidRequestError, NotFoundError, TrimmedError
@@ -171,10 +172,9 @@ def _last_editor(page: Conversation, steps: Sequence[Step]) -> Step | None:
 
     A later step may have the same text again, as the caller of a subgraph does.
     """
-    answers = [message for message in page.messages if message.role == "assistant"]
-    if not answers or not answers[-1].id:
+    answer, editor = page_answer(page), None
+    if answer is None or not answer.id:
         return None
-    answer, editor = answers[-1], None
     for step in steps:
         for message in step.messages:
             if message.id == answer.id:
