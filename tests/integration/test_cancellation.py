@@ -5,7 +5,7 @@ from functools import wraps
 
 import anyio
 import pytest
-from statehouse._session import drivers
+from statehouse._shared import cleanup
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import PART_BYTES_MAX
 
@@ -139,7 +139,7 @@ async def test_the_release_of_a_revoked_claim_fails_quietly(cluster, agent_id):
 async def test_an_outage_delays_neither_the_cancellation_nor_closing(
     fresh_cluster, agent_id, monkeypatch
 ):
-    monkeypatch.setattr(drivers, "CLEANUP_WAIT_S_MAX", 0.1)
+    monkeypatch.setattr(cleanup, "CLOSE_WAIT_S_MAX", 0.1)
     node = await asyncio.to_thread(fresh_cluster, nodes=1)
     async with AsyncStatehouse(node.endpoints, timeout=TTL_S) as client:
         with anyio.CancelScope() as scope:

@@ -2,7 +2,8 @@
 
 An attempt records its intent, runs the action and records the outcome, all under the effect's
 lease. The first attempt acquires the lease in the commit of its intent, and the commit of an
-outcome releases it.
+outcome releases it. If the call is abandoned, its clean-up withdraws a start whose action was never
+called, or records the outcome, and only then releases the lease.
 
 The record is an ordinary key, so a rollback, a merge, an erasure or the removal of the agent can
 replace it. None of these undoes the action, so the outcome is taken from the key's history rather
@@ -12,10 +13,12 @@ than from its current value; see docs/design/client.md#effects.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
@@ -46,6 +49,7 @@ from statehouse.models.effects import (
     FAILED,
     LOST,
     STATE_METADATA,
+    WITHDRAWN,
     Effect,
     EffectContext,
 )
@@ -138,6 +142,32 @@ def attribution(actor: str, reason: str, caused_by: int | Sequence[int] | None) 
     return Metadata(actor, reason, caused_by=causes)
 
 
+@dataclass(slots=True)
+class _Attempt:
+    """How far one call has got, so that its clean-up knows what is left to do.
+
+    Attributes:
+        lease: The effect's lease.
+        first_start: The commit that records the intent and acquires the lease, if there is one.
+        starts: The commits of this call's intent, unless an earlier attempt had left a record.
+        is_called: Whether the action may have begun.
+        record_outcome: Records how the action ended. It is set until that has succeeded or failed.
+        last_write: The latest commit that `record_outcome` has tried.
+    """
+
+    lease: AsyncLease
+    first_start: AsyncTransaction | None = None
+    starts: list[AsyncTransaction] = field(default_factory=list)
+    is_called: bool = False
+    record_outcome: Callable[[], Awaitable[Effect]] | None = None
+    last_write: AsyncTransaction | None = None
+
+    @property
+    def has_unused_start(self) -> bool:
+        """Whether a start may be recorded although the action was never called."""
+        return not self.is_called and any(tx.commit_ts or tx._is_unfinished() for tx in self.starts)
+
+
 class EffectStore:
     """The effects of one agent. Reads are linearizable, whatever the scope."""
 
@@ -185,19 +215,53 @@ class EffectStore:
         lease = AsyncLease(
             self._session, self._scope, self._agent_id, effect.record_key, ttl, holder=holder
         )
-        # The first attempt records its intent in the commit that acquires the lease. A later one
-        # cannot, because it must first find out, under the lease, how the earlier one ended.
-        start = None if record.commit_ts else self._transaction(effect, record.served_at)
-        await lease._acquire(together_with=start)
-        if start is not None and start.commit_ts:
-            effect = replace(effect, commit_ts=start.commit_ts)
+        attempt = _Attempt(lease)
         try:
+            # The first attempt records its intent in the commit that acquires the lease. A later
+            # one must first find out, under the lease, how the earlier one ended.
+            if not record.commit_ts:
+                attempt.first_start = self._transaction(effect, record.served_at)
+                attempt.starts.append(attempt.first_start)
+            await lease._acquire(together_with=attempt.first_start)
+            if attempt.first_start is not None and attempt.first_start.commit_ts:
+                effect = replace(effect, commit_ts=attempt.first_start.commit_ts)
             with self._session.keep_alive(leases.renew, lease, *claims):
-                outcome, result = await self._attempt(effect, action, on_unknown, failures, lease)
-        finally:
-            with suppress(StatehouseError):  # Usually the outcome has already released it.
-                await lease.release()
+                outcome, result = await self._attempt(effect, action, on_unknown, failures, attempt)
+            await _release(lease)
+        except GeneratorExit:
+            raise  # Its event loop is gone.
+        except BaseException:
+            if attempt.has_unused_start or attempt.record_outcome is not None:
+                await self._session.detach(partial(self._clean_up, effect, attempt), claims)
+            else:
+                await _release(lease)
+            raise
         return _outcome_of(outcome, result_type, result)
+
+    async def _clean_up(self, effect: Effect, attempt: _Attempt) -> None:
+        """Finish an abandoned attempt. The release is last, so that no waiter sees it half done."""
+        with suppress(StatehouseError):
+            if not attempt.is_called:
+                await self._withdraw(effect, attempt)
+            elif await self._learn_outcome(attempt.last_write):
+                if attempt.lease._ending_ts:
+                    attempt.lease._set_ended()  # The outcome has released it.
+            elif attempt.record_outcome is not None:
+                await attempt.record_outcome()
+        await _release(attempt.lease)
+
+    async def _withdraw(self, effect: Effect, attempt: _Attempt) -> None:
+        """Delete this call's start, unless anything has been recorded since."""
+        acquired_at = await self._learn_outcome(attempt.first_start)
+        if acquired_at and not attempt.lease.commit_ts:
+            attempt.lease._set_held(acquired_at, time.monotonic())
+        started_at = max([await self._learn_outcome(start) for start in attempt.starts])
+        if started_at:
+            async with self._begin(replace(effect, state=WITHDRAWN)) as tx:
+                tx.delete(self._agent_id, effect.record_key, if_unchanged_since=started_at)
+
+    async def _learn_outcome(self, tx: AsyncTransaction | None) -> int:
+        return 0 if tx is None else await self._session.run(tx._learn_outcome)
 
     async def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
@@ -213,7 +277,7 @@ class EffectStore:
             raise _taken_over_error(recorded)
         final_record = replace(effect, state=FAILED if error else DONE, result=result, error=error)
         attempts = [recorded.commit_ts] if recorded is not None and recorded.state != LOST else []
-        return await self._write(final_record, read_at, causes=attempts)
+        return await self._commit(self._transaction(final_record, read_at, attempts), final_record)
 
     def _check_owner(self, effect: Effect, recorded: Effect | None) -> None:
         """Refuse another agent's effect, whose outcome would suppress this agent's own action."""
@@ -284,6 +348,8 @@ class EffectStore:
                     lost = replace(effect, state=LOST, commit_ts=version.commit_ts)
                     return _more_definite(lost, best_record)
                 if not version.exists:
+                    if version.metadata.extra.get(STATE_METADATA) == WITHDRAWN:
+                        break  # The start before it had no action, and no earlier attempt.
                     continue
                 recorded, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
                 if is_attempt and recorded.state == DONE:
@@ -314,14 +380,15 @@ class EffectStore:
         action: Action,
         on_unknown: OnUnknown,
         failures: tuple[type[Exception], ...],
-        lease: HeldLease,
+        attempt: _Attempt,
     ) -> tuple[Effect, Any]:
         """Return the final record, and the result before it was encoded.
 
         `effect` has a commit_ts if this call has already recorded its intent.
         """
+        lease = attempt.lease
         if effect.commit_ts and effect.commit_ts == lease.commit_ts:
-            return await self._perform(effect, action, failures, lease)
+            return await self._perform(effect, action, failures, attempt)
         recorded, read_at = await self.find(effect)
         # If the lease expired while our intent was being committed, its action is known not to
         # have run.
@@ -339,13 +406,17 @@ class EffectStore:
             effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
             context = EffectContext(key, lease.token)
             if callable(on_unknown):
-                found = await self._call(on_unknown, context)
+                found = await self._session.outcome_of(context.call(on_unknown))
                 if callbacks.checked_result(found, "on_unknown") is not None:
-                    return await self._write(_completed_record(effect, found), read_at), found
+                    done = _completed_record(effect, found)
+                    return await self._commit(self._transaction(done, read_at), done), found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
+        start = self._transaction(effect, read_at)
+        if recorded is None or is_own_intent:
+            attempt.starts.append(start)
         try:
-            intent = await self._write(effect, read_at, lease)
+            intent = await self._commit(start, effect, lease)
         except EffectUnknownError:
             # A worker that lost the lease may just have recorded its outcome.
             recorded, _ = await self.find(effect)
@@ -353,41 +424,44 @@ class EffectStore:
                 raise
             _check_arguments(recorded, effect)
             return recorded, recorded.result
-        return await self._perform(intent, action, failures, lease)
+        return await self._perform(intent, action, failures, attempt)
 
     async def _perform(
         self,
         intent: Effect,
         action: Action,
         failures: tuple[type[Exception], ...],
-        lease: HeldLease,
+        attempt: _Attempt,
     ) -> tuple[Effect, Any]:
         """Call the action of an attempt that has begun, and record how it ended."""
-        context = EffectContext(intent.idempotency_key, lease.token)
+        call = EffectContext(intent.idempotency_key, attempt.lease.token)._bind(action)
+        # Ctrl-C can arrive at any call, so none stands between the action and the notes about it.
+        attempt.is_called = True
         try:
-            result = await self._call(action, context)
+            result = call()
+            if not self._session.is_blocking:
+                result = await self._session.outcome_of(result)
         except failures as error:
             failed = replace(intent, state=FAILED, error=_error_text(error))
-            raise _failed_error(await self._session.shield(self._finish(failed, lease))) from error
+            attempt.record_outcome = partial(self._finish, failed, attempt)
+            raise _failed_error(await _end(attempt, attempt.record_outcome)) from error
         except Exception as error:
             # The outcome stays unknown. The write requires the lease, so that it cannot disturb a
             # worker that has taken over. If it fails, the caller still needs the action's error.
             unknown = replace(intent, error=_error_text(error))
-            with suppress(StatehouseError):
-                await self._session.shield(self._write_and_release(unknown, lease))
+            attempt.record_outcome = partial(self._write_and_release, unknown, attempt)
+            if not self._session.is_caller_cancelled():  # Otherwise the clean-up records it.
+                with suppress(StatehouseError):
+                    await _end(attempt, attempt.record_outcome)
             raise
-        callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
-        # The action has run, so a cancellation must not lose its outcome.
-        record = await self._session.shield(self._record_result(intent, result, lease))
-        return record, result
+        attempt.record_outcome = partial(self._record_result, intent, result, attempt)
+        return await _end(attempt, attempt.record_outcome), result
 
-    async def _call(self, function: Action, context: EffectContext) -> Any:
-        return await self._session.outcome_of(context.call(function))
-
-    async def _record_result(self, intent: Effect, result: Any, lease: HeldLease) -> Effect:
+    async def _record_result(self, intent: Effect, result: Any, attempt: _Attempt) -> Effect:
         """Record what the action returned, or else hand it to the caller in an error."""
+        callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
         try:
-            return await self._finish(_completed_record(intent, result), lease)
+            return await self._finish(_completed_record(intent, result), attempt)
         except StatehouseError as cause:
             message = (
                 f"the action of {intent} in agent {self._agent_id!r} returned, but recording its"
@@ -403,12 +477,13 @@ class EffectStore:
             error.result = result
             raise error from cause
 
-    async def _finish(self, final_record: Effect, lease: HeldLease) -> Effect:
+    async def _finish(self, final_record: Effect, attempt: _Attempt) -> Effect:
         """Record the outcome of our attempt, even if the lease is lost: the action has run."""
         with suppress(ConflictError, LeaseLostError):
-            return await self._write_and_release(final_record, lease)
+            return await self._write_and_release(final_record, attempt)
+        attempt.lease._ending_ts = 0
         try:
-            return await self._write(final_record, final_record.commit_ts)
+            return await self._write_outcome(final_record, final_record.commit_ts, attempt)
         except EffectUnknownError:
             recorded, read_at = await self.find(final_record)
             if recorded is not None and recorded.state == LOST:
@@ -418,22 +493,24 @@ class EffectStore:
                 recorded.has_ended or recorded.commit_ts != final_record.commit_ts
             ):
                 raise _taken_over_error(recorded) from None
-            return await self._write(final_record, read_at)
+            return await self._write_outcome(final_record, read_at, attempt)
 
-    async def _write_and_release(self, effect: Effect, lease: HeldLease) -> Effect:
+    async def _write_and_release(self, effect: Effect, attempt: _Attempt) -> Effect:
         """End our attempt in one commit, if it still has the lease and its record is unchanged."""
-        tx = self._transaction(effect, effect.commit_ts)
-        tx.require(lease)
-        tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
-        commit_ts = await tx.commit()
+        lease = attempt.lease
+        async with self._transaction(effect, effect.commit_ts) as tx:
+            tx.require(lease)
+            tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
+            attempt.last_write, lease._ending_ts = tx, lease.commit_ts
         lease._set_ended()
-        return replace(effect, commit_ts=commit_ts)
+        return replace(effect, commit_ts=tx.commit_ts)
 
-    async def _write(
-        self, effect: Effect, read_at: int, *required: HeldLease, causes: Sequence[int] = ()
-    ) -> Effect:
-        """Record a new state, unless the key changed after `read_at`."""
-        tx = self._transaction(effect, read_at, causes)
+    async def _write_outcome(self, effect: Effect, read_at: int, attempt: _Attempt) -> Effect:
+        attempt.last_write = self._transaction(effect, read_at)
+        return await self._commit(attempt.last_write, effect)
+
+    async def _commit(self, tx: AsyncTransaction, effect: Effect, *required: HeldLease) -> Effect:
+        """Commit the `_transaction` of a new state."""
         for lease in required:
             tx.require(lease)
         try:
@@ -449,6 +526,11 @@ class EffectStore:
         self, effect: Effect, read_at: int, causes: Sequence[int] = ()
     ) -> AsyncTransaction:
         """Return a transaction that records a state, unless the key changed after `read_at`."""
+        tx = self._begin(effect, causes)
+        tx.put(self._agent_id, effect.record_key, effect.to_record(), if_unchanged_since=read_at)
+        return tx
+
+    def _begin(self, effect: Effect, causes: Sequence[int] = ()) -> AsyncTransaction:
         metadata = requests.metadata(
             run_id=effect.run_id,
             tool_call_id=effect.key,
@@ -457,9 +539,23 @@ class EffectStore:
             caused_by=list(dict.fromkeys([*self._metadata.caused_by, *causes])),
             extra={**self._metadata.extra, STATE_METADATA: effect.state},
         )
-        tx = AsyncTransaction(self._session, self._scope, None, metadata)
-        tx.put(self._agent_id, effect.record_key, effect.to_record(), if_unchanged_since=read_at)
-        return tx
+        return AsyncTransaction(self._session, self._scope, None, metadata)
+
+
+async def _end(attempt: _Attempt, record_outcome: Callable[[], Awaitable[Effect]]) -> Effect:
+    """Record an attempt's outcome. Only an interruption leaves that to the clean-up."""
+    try:
+        record = await record_outcome()
+    except StatehouseError:
+        attempt.record_outcome = None
+        raise
+    attempt.record_outcome = None
+    return record
+
+
+async def _release(lease: AsyncLease) -> None:
+    with suppress(StatehouseError):  # Usually the outcome has already released it.
+        await lease.release()
 
 
 def _holder_name(actor: str) -> str | None:

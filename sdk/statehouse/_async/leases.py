@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Self, Unpack
 
 from statehouse_proto.v2 import state_pb2 as state
@@ -49,6 +51,8 @@ class AsyncLease(HeldLease):
         self._claims = scope.write_claims()
         self._wait_s = session.timeout_s if timeout is None else checked_wait_s(timeout)
         self._stop_renewing: Callable[[], object] | None = None
+        self._release: leases.Release | None = None
+        """The release of the latest acquisition, once that has been asked for."""
 
     async def acquire(self) -> None:
         """Acquire the lease, waiting up to its timeout for another holder.
@@ -59,11 +63,20 @@ class AsyncLease(HeldLease):
             OutcomeUnknownError: It may have been acquired. It is not renewed, and expires by
                 itself.
         """
-        await self._acquire(None)
-
-    async def _acquire(self, together_with: BaseTransaction | None) -> None:
+        if self._release is not None:
+            with suppress(StatehouseError):  # It may have been interrupted.
+                await self._session.run(self._release.run)
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
+        try:
+            await self._acquire(None)
+        except BaseException:
+            if self.commit_ts:  # The caller will not know that it holds the lease.
+                await self._release_in_background()
+            raise
+
+    async def _acquire(self, together_with: BaseTransaction | None) -> None:
+        self._release = self._stop_renewing = None
         await self._session.run(leases.acquire, self, self._wait_s, self._claims, together_with)
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
@@ -76,11 +89,34 @@ class AsyncLease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
-        if self._stop_renewing is None:
+        if not self.commit_ts:
+            self._report_end()
             return
-        self._stop_renewing()
-        self._stop_renewing = None
-        await self._session.shield(self._session.run(leases.release, self))
+        try:
+            if not self._session.is_caller_cancelled():
+                await self._session.run(self._begin_release().run)
+                return
+        except (StatehouseError, GeneratorExit):
+            raise
+        except BaseException:
+            await self._release_in_background()
+            raise
+        await self._release_in_background()
+
+    def _report_end(self) -> None:
+        """Stop renewing a lease that has ended without a release, and raise if it was lost."""
+        stop_renewing, self._stop_renewing = self._stop_renewing, None
+        if stop_renewing is not None:
+            stop_renewing()
+            if self._lost is not None and self._release is None:
+                self.check()
+
+    def _begin_release(self) -> leases.Release:
+        self._release = self._release or leases.Release(self, self._stop_renewing)
+        return self._release
+
+    async def _release_in_background(self) -> None:
+        await self._session.detach(partial(self._session.run, self._begin_release().run))
 
     async def __aenter__(self) -> Self:
         await self.acquire()

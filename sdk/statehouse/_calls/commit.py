@@ -48,6 +48,11 @@ class PendingCommit:
         self.uncertain = False
         """Whether an earlier attempt may have committed it."""
 
+    @property
+    def may_have_committed(self) -> bool:
+        """Also true if the response has arrived, since Ctrl-C can keep it from the transaction."""
+        return self.uncertain or self._response is not None
+
     async def send(self, *, skips_queue: bool = False) -> state.CommitResponse:
         """Send the commit and return the response, or raise a TransactionError."""
         session = self._session

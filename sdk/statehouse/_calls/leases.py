@@ -2,7 +2,7 @@
 
 import math
 import time
-from contextlib import suppress
+from collections.abc import Callable
 from copy import copy
 from typing import Any, Final
 
@@ -26,6 +26,9 @@ RENEWAL_DELAY_S: Final = 0.2
 _RESPONSE_GRACE_S: Final = 0.2
 """How late the response to a wait may arrive."""
 
+_CLEANUP_POLL_S: Final = 0.01
+"""How often a release looks at the clean-ups under its claim, which may run in any thread."""
+
 _LEASE_LOST_ERRORS: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
@@ -41,7 +44,8 @@ async def acquire(
     The acquisition requires the claims. Renewals and the release require only the lease itself.
 
     The first try is made in the transaction `together_with`, which saves a commit. If that meets a
-    holder or a conflict, it writes nothing, and the lease is acquired alone.
+    holder or a conflict, it writes nothing, and the lease is acquired alone. If that try is left in
+    doubt, the caller must learn its outcome and release the lease.
     """
     give_up_at_s = time.monotonic() + wait_s
     # Fetched first, so that a failure does not leave the lease held.
@@ -55,7 +59,7 @@ async def acquire(
         )
         try:
             advice = "wait until it expires"
-            commit_ts = await committed(session, tx, f"acquiring {lease}", advice)
+            lease._set_held(await committed(session, tx, f"acquiring {lease}", advice), sent_s)
         except errors.ConflictError:
             if is_alone:
                 raise
@@ -65,11 +69,10 @@ async def acquire(
             await _wait_for_end(session, lease, give_up_at_s)
         except BaseException:
             # The commit may still succeed, leaving a lease that is never released.
-            if tx._is_in_doubt():
+            if is_alone and (tx.commit_ts or tx._is_in_doubt()):
                 session.clean_up(_release_abandoned, copy(lease), tx)
             raise
         else:
-            lease._set_held(commit_ts, sent_s)
             # If the response took longer than the TTL, the lease may already have expired.
             if time.monotonic() < sent_s + lease.ttl or await renew(session, lease) is not None:
                 return
@@ -112,13 +115,14 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     Returns the seconds until the next call, or None if the lease is no longer held.
     """
     token, due_s = lease.commit_ts, lease.renewed_s + lease.ttl / 3
-    if (
-        not await _has_ended(session, lease, due_s)
-        and (remaining_s := due_s - time.monotonic()) > 0
-    ):
+    has_ended = await _has_ended(session, lease, due_s)
+    if not has_ended and (remaining_s := due_s - time.monotonic()) > 0:
         return remaining_s
     if not token or lease.commit_ts != token:
         return None  # Released in the meantime.
+    retry_s = min(lease.ttl / 10, 1.0)
+    if token == lease._releasing_ts or (has_ended and token == lease._ending_ts):
+        return retry_s  # Our own commit is ending it, so a renewal would only be rejected.
     sent_s = time.monotonic()
     tx = BaseTransaction(lease.namespace, None, None)
     tx._skips_queue = True
@@ -130,7 +134,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
             lease._set_ended(error)
         return None
     except errors.StatehouseError:
-        return min(lease.ttl / 10, 1.0)
+        return retry_s
     if lease.commit_ts == token:
         # The watchdog may have renewed it while this call waited for a blocked event loop.
         lease.renewed_s = max(lease.renewed_s, sent_s)
@@ -160,28 +164,56 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
     return False
 
 
-async def release(session: Session, lease: HeldLease) -> None:
-    """Release a lease. If the cluster is unavailable, the lease is left to expire."""
-    if not lease.commit_ts:
-        lease.check()
-    tx = BaseTransaction(lease.namespace, None, None)
-    try:
-        tx._require(commits.expects_lease(lease))
-        tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
-        await committed(session, tx, f"releasing {lease}", "wait until it expires")
-    except _LEASE_LOST_ERRORS as error:
-        lease._set_ended(error)
-        raise
-    except (errors.UnavailableError, errors.OutcomeUnknownError):
-        pass
-    lease._set_ended()
+class Release:
+    """The release of one acquisition of a lease.
+
+    It can be run again after an interruption, even beside another run: all send the same commit,
+    and none touches a later acquisition of the same lease object.
+    """
+
+    def __init__(self, lease: HeldLease, stop_renewing: Callable[[], object] | None = None) -> None:
+        self._lease = lease
+        self._token = lease.commit_ts
+        self._stop_renewing = stop_renewing
+        self._tx = BaseTransaction(lease.namespace, None, None)
+        self._tx._commit_attempted = True  # Nobody need be warned if it is dropped unsent.
+        self._tx._require(commits.expects_lease(lease))
+        self._tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
+
+    async def run(self, session: Session) -> None:
+        """Release the lease. If the cluster is unavailable, the lease is left to expire."""
+        lease, give_up_at_s = self._lease, session.deadline_s()
+        while lease._cleanups and self._is_pending and time.monotonic() < give_up_at_s:
+            await session.sleep(_CLEANUP_POLL_S)
+        if self._stop_renewing is not None:
+            self._stop_renewing()
+        try:
+            if self._is_pending and self._tx._is_unfinished():
+                lease._releasing_ts = self._token
+                await committed(session, self._tx, f"releasing {lease}", "wait until it expires")
+            elif lease._lost is not None:
+                lease.check()
+        except (errors.UnavailableError, errors.OutcomeUnknownError):
+            pass
+        except errors.StatehouseError as error:
+            self._end(error if isinstance(error, _LEASE_LOST_ERRORS) else None)
+            raise
+        self._end(None)
+
+    @property
+    def _is_pending(self) -> bool:
+        return self._token != 0 and self._lease.commit_ts == self._token
+
+    def _end(self, error: errors.StatehouseError | None) -> None:
+        if self._is_pending:
+            self._lease._set_ended(error)
 
 
 async def _release_abandoned(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
     """Release a lease whose acquisition was interrupted, instead of waiting for its TTL."""
-    with suppress(errors.StatehouseError):
-        lease._set_held(await tx._commit(session), time.monotonic())
-        await release(session, lease)
+    if commit_ts := await tx._learn_outcome(session):
+        lease._set_held(commit_ts, time.monotonic())
+        await Release(lease).run(session)
 
 
 async def revoke(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:

@@ -119,7 +119,7 @@ async def upload(
     except errors.StatehouseError as error:
         await abort(session, upload_id, error)
         raise
-    except asyncio.CancelledError:
+    except (asyncio.CancelledError, KeyboardInterrupt):
         # Nobody else knows the id, and an open upload takes up space until it counts as idle.
         session.clean_up(abort, upload_id, None)
         raise

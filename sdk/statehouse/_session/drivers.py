@@ -2,16 +2,19 @@
 
 import asyncio
 import inspect
+import logging
+import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from importlib import import_module
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
+from statehouse._shared import cleanup
 from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.extras import requires_extra
 from statehouse._shared.threads import wait_for_thread
@@ -26,10 +29,10 @@ from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.models.leases import HeldLease
 
-CLEANUP_WAIT_S_MAX: Final = 5.0
-"""How long `close` waits for clean-up. Only an unavailable cluster takes that long."""
+_log = logging.getLogger("statehouse")
 
 Batches = AsyncGenerator[Iterable[Any], None]
+AsyncCleanup = Callable[[], Coroutine[Any, Any, None]]
 
 SessionType = TypeVar("SessionType", bound="BlockingSession | AsyncSession")
 Result = TypeVar("Result")
@@ -60,7 +63,13 @@ class BlockingSession(Session):
             self._check_process = lambda: None
         self._stop_events: set[signal_safety.Flag] = set()
         """The stop signal of each thread started by `repeat`."""
+        self._cleanups: dict[signal_safety.Flag, float] = {}
+        """The flag that each pending clean-up sets at its end, and when it started."""
         super().__init__(config, self._channels)
+
+    def after_fork(self) -> None:
+        super().after_fork()
+        self._cleanups = {}  # Their threads belong to the parent.
 
     @staticmethod
     def result_of(result: Result) -> Result:
@@ -70,9 +79,9 @@ class BlockingSession(Session):
     outcome_of = result_of
 
     @staticmethod
-    def shield(result: Result) -> Result:
-        """Return the result of a call unchanged: nothing cancels a blocking call."""
-        return result
+    def is_caller_cancelled() -> bool:
+        """Return whether the caller is unwinding after Ctrl-C, `sys.exit` or `gevent.Timeout`."""
+        return not isinstance(sys.exception(), Exception | GeneratorExit | None)
 
     @staticmethod
     def pause(wait_s: float) -> None:
@@ -135,19 +144,61 @@ class BlockingSession(Session):
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, None]],
         *arguments: *Arguments,
     ) -> None:
-        """Call `call(session, *arguments)` once, in a thread."""
-        self.repeat(0.0, call, *arguments)
+        """Call `call(session, *arguments)` once, in a thread that `close` waits for."""
+        self._start_cleanup(lambda: run_inline(call(self, *arguments)), ())
+
+    def detach(self, work: Callable[[], object], claims: tuple[HeldLease, ...] = ()) -> None:
+        """Run an interrupted caller's clean-up in a thread, and wait for it for about a second.
+
+        `close` waits for it too, and so does the release of each of the `claims`.
+        """
+        ended = self._start_cleanup(work, claims)
+        ended.wait(cleanup.cancelled_wait_s(self._cleanups.copy().values()))
+
+    def _start_cleanup(
+        self, work: Callable[[], object], claims: tuple[HeldLease, ...]
+    ) -> signal_safety.Flag:
+        ended = signal_safety.Flag()
+
+        def end() -> None:
+            for claim in claims:
+                claim._cleanups.discard(ended)
+            self._cleanups.pop(ended, None)
+            ended.set()
+
+        def run() -> None:
+            try:
+                work()
+            except StatehouseError as error:
+                _log.debug("clean-up failed: %r", error)
+            finally:
+                end()
+
+        try:
+            self._cleanups[ended] = time.monotonic()
+            for claim in claims:
+                claim._cleanups.add(ended)
+            signal_safety.start_thread(run, "statehouse-cleanup")
+        except BaseException:
+            end()  # Nobody must wait for a thread that may not exist.
+            raise
+        return ended
 
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
         """Do nothing: this client's leases are always renewed by threads."""
         return nullcontext()
 
     def close(self) -> None:
-        """Close the channels. Calls in flight fail."""
-        for stopped in self._stop_events.copy():
-            stopped.set()
-        self.search_cache.clear()
-        self._channels.close()
+        """Finish pending clean-up, then close the channels. Other calls in flight fail."""
+        give_up_at_s = time.monotonic() + cleanup.CLOSE_WAIT_S_MAX
+        try:
+            for ended in self._cleanups.copy():
+                ended.wait(give_up_at_s - time.monotonic())
+        finally:
+            for stopped in self._stop_events.copy():
+                stopped.set()
+            self.search_cache.clear()
+            self._channels.close()
 
 
 def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
@@ -256,9 +307,20 @@ class AsyncSession(Session):
         """Call `call(session, *arguments)` once, in a task that `close` waits for."""
         self._cleanups.start(call(self, *arguments))
 
-    async def shield(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """Return the result of `work`, which goes on even if the caller is cancelled."""
-        return await self._cleanups.shield(work)
+    @staticmethod
+    def is_caller_cancelled() -> bool:
+        """Return whether the calling task is unwinding after a cancellation."""
+        # The count alone stays up in a task that has caught a cancellation and carried on.
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0 and sys.exception() is not None
+
+    async def detach(self, work: AsyncCleanup, claims: tuple[HeldLease, ...] = ()) -> None:
+        """Like `BlockingSession.detach`, but in an asyncio task."""
+        task = self._cleanups.start(work())
+        for claim in claims:
+            claim._cleanups.add(task)
+            task.add_done_callback(claim._cleanups.discard)
+        await self._cleanups.wait_briefly(task)
 
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
         """Renew the leases during a `with` block, even if it blocks the event loop."""
@@ -272,10 +334,10 @@ class AsyncSession(Session):
 
     async def close(self) -> None:
         """Finish pending clean-up, then close the channels. Other calls in flight fail."""
-        await self._closing.shield(self._close())
+        await self._closing.close_with(self._close())
 
     async def _close(self) -> None:
-        await self._cleanups.wait(CLEANUP_WAIT_S_MAX)
+        await self._cleanups.wait()
         self.search_cache.clear()
         for task in list(self._periodic_tasks):
             if task.get_loop() is asyncio.get_running_loop():
@@ -336,6 +398,7 @@ class InlineSession:
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
         self.result_of = AsyncSession.result_of
+        self.is_caller_cancelled = session.is_caller_cancelled
 
     def jitter(self) -> float:
         """As `Session.jitter`."""
@@ -350,9 +413,9 @@ class InlineSession:
         """As `BlockingSession.repeat`."""
         return self._session.repeat(wait_s, call, *arguments)
 
-    async def shield(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """Await a call. It never suspends, so nothing can cancel it."""
-        return await work
+    async def detach(self, work: AsyncCleanup, claims: tuple[HeldLease, ...] = ()) -> None:
+        """As `BlockingSession.detach`."""
+        self._session.detach(lambda: run_inline(work()), claims)
 
     async def pause(self, seconds: float) -> None:
         """Wait by blocking."""

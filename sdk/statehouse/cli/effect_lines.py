@@ -32,6 +32,8 @@ def effect_line(event: ReplayEvent) -> str | None:
 
 def _state_fields(state: str, operation: Operation) -> list[str]:
     """Return what happened, followed by the arguments, the result or the error."""
+    if operation.deleted:  # The start was withdrawn.
+        return [one_line(state)]
     record = operation.value
     if not isinstance(record, dict):  # It is erased, trimmed or too long to have been fetched.
         return [one_line(state), format_operation_value(replace(operation, before=None))]

@@ -6,6 +6,7 @@ import inspect
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -19,6 +20,8 @@ BEGUN: Final = "begun"
 DONE: Final = "done"
 FAILED: Final = "failed"
 LOST: Final = "lost"
+WITHDRAWN: Final = "withdrawn"
+"""No record has this state. It marks the deletion of a start whose action was never called."""
 
 STATE_METADATA: Final = "effect.state"
 """A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
@@ -128,11 +131,15 @@ class EffectContext:
 
     def call(self, function: Callable[..., Any]) -> Any:
         """Call the function, passing this context if it has a required positional parameter."""
+        return self._bind(function)()
+
+    def _bind(self, function: Callable[..., Any]) -> Callable[[], Any]:
         try:
             first = next(iter(inspect.signature(function).parameters.values()), None)
         except ValueError:  # Some built-in functions have no signature.
             first = None
         if first is None:
-            return function()
+            return function
         is_positional = first.kind in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD)
-        return function(self) if is_positional and first.default is first.empty else function()
+        takes_context = is_positional and first.default is first.empty
+        return partial(function, self) if takes_context else function

@@ -69,6 +69,12 @@ class HeldLease:
         self.epoch = 0
         self.renewed_s = 0.0
         self._lost: StatehouseError | None = None
+        self._releasing_ts = 0
+        """The acquisition whose release has been sent. It needs no more renewals."""
+        self._ending_ts = 0
+        """The acquisition that an effect's outcome is about to release. It is renewed till then."""
+        self._cleanups: set[object] = set()
+        """The clean-ups of abandoned calls that still write under this claim."""
 
     @property
     def token(self) -> LeaseToken:
