@@ -63,7 +63,7 @@ class Scenarios:
         self.client.close()
 
 
-def interrupt_at_a_new_point(work, visited):
+def interrupt_at_a_new_point(work, visited, error=TimeLimitError, is_spared=lambda *_: False):
     """Run `work` until it reaches a point that is not in `visited`. Return whether it did."""
     before = len(visited)
 
@@ -71,11 +71,12 @@ def interrupt_at_a_new_point(work, visited):
         # Closing a generator counts as a call too, but runs no handler before its clean-up.
         is_start = event == "call" and not frame.f_code.co_flags & RESUMABLE
         point = frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti
-        if (is_start or event == "c_return") and point not in visited:
+        is_new = (is_start or event == "c_return") and point not in visited
+        if is_new and not is_spared(frame, event):
             visited.add(point)
-            raise TimeLimitError
+            raise error
 
-    with suppress(TimeLimitError):
+    with suppress(error):
         sys.setprofile(handler)
         work()
         sys.setprofile(None)

@@ -1,16 +1,23 @@
-"""The asyncio client's clean-up under anyio, which cancels a task again at every `await`."""
+"""The clean-up after a cancellation, mostly anyio's, which comes again at every `await`."""
 
 import asyncio
-from functools import wraps
+import signal
+import sys
+from collections import Counter
+from contextlib import suppress
+from functools import partial, wraps
 
 import anyio
 import pytest
+from mcp import ClientSession, StdioServerParameters, stdio_client
 from statehouse._shared import cleanup
+from statehouse.errors import EffectUnknownError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import PART_BYTES_MAX
 
-from statehouse import AsyncStatehouse, NotFoundError, StatehouseError
+from statehouse import AsyncStatehouse, NotFoundError, Statehouse, StatehouseError
 from tests.helpers.grpc_poller import is_about_another_loop
+from tests.helpers.interruptions import before_commit
 
 TTL_S = 300
 """Longer than any test, so that only a release ends a lease."""
@@ -226,3 +233,235 @@ async def test_an_integration_closes_both_of_its_clients(cluster):
         await aio.head()
     with pytest.raises(StatehouseError, match="closed"):
         await asyncio.to_thread(blocking.head)
+
+
+def hold_back_commits(client):
+    """Make the client's commits wait, as in an outage, until the returned event is set."""
+    unary, is_back = client._session.unary, asyncio.Event()
+
+    async def held_back(name, request, **options):
+        if name == "Commit":
+            await is_back.wait()
+        return await unary(name, request, **options)
+
+    client._session.unary = held_back
+    return is_back
+
+
+@on_event_loop
+async def test_a_timeout_ends_its_block_while_the_clean_up_goes_on(cluster, agent_id):
+    outage = []
+
+    async def action():
+        outage.append(hold_back_commits(client))
+        deadline.reschedule(0)
+        return "receipt"
+
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        with pytest.raises(TimeoutError):
+            async with (
+                asyncio.timeout(None) as deadline,
+                client.claim(agent_id, ttl=TTL_S) as claim,
+                claim.client.lease(agent_id, "inner", ttl=TTL_S),
+            ):
+                await claim.client.effect(agent_id, "run", "charge", action, ttl=TTL_S)
+        assert len(await client.leases.list(agent_id)) == 3
+        outage[0].set()
+    async with AsyncStatehouse(cluster.endpoints) as other:
+        assert await other.leases.list(agent_id) == []
+        assert await other.effect(agent_id, "run", "charge", pytest.fail) == "receipt"
+
+
+@on_event_loop
+async def test_a_cancelled_waiter_does_not_release_the_lease_object_it_shares(cluster, agent_id):
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        lease = client.lease(agent_id, "lock", ttl=TTL_S)
+        tasks = [asyncio.create_task(lease.acquire()) for _ in range(2)]
+        _, (waiter,) = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        waiter.cancel()
+        await asyncio.wait([waiter])
+        assert [held.commit_ts for held in await client.leases.list(agent_id)] == [lease.commit_ts]
+        await lease.release()
+
+
+def test_nested_leases_share_one_wait(monkeypatch):
+    monkeypatch.setattr(cleanup.time, "monotonic", lambda: 100.0)
+    assert [cleanup.cancelled_wait_s(starts) for starts in ([100], [99.5, 100], [90, 100])] == [
+        1,
+        0.5,
+        0,
+    ]
+
+
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+def test_close_waits_for_the_clean_up_of_its_cancelled_caller(cluster, agent_id, library):
+    async def main():
+        with suppress(TimeoutError), anyio.CancelScope() as scope:
+            async with (
+                asyncio.timeout(None) as deadline,
+                AsyncStatehouse(cluster.endpoints) as client,
+                client.claim(agent_id, ttl=TTL_S),
+            ):
+                # Longer than a cancelled caller waits, and shorter than `close` does.
+                asyncio.get_running_loop().call_later(2.2, hold_back_commits(client).set)
+                scope.cancel() if library == "anyio" else deadline.reschedule(0)
+                await asyncio.sleep(TTL_S)
+
+    asyncio.run(main())  # Its end cancels whatever is left.
+    with Statehouse(cluster.endpoints) as other:
+        assert other.leases.list(agent_id) == []
+
+
+def test_an_effect_can_run_after_ctrl_c_and_close(cluster, agent_id):
+    client, commits = Statehouse(cluster.endpoints), []
+
+    async def interrupted_then_slow(name, request, **options):
+        if name == "Commit" and len(commits) == 1:
+            await client._session.sleep(1.5)  # Longer than the interrupted caller waits.
+        response = await unary(name, request, **options)
+        if name == "Commit":
+            commits.append(request)
+            if len(commits) == 1:
+                raise KeyboardInterrupt
+        return response
+
+    unary, client._session.unary = client._session.unary, interrupted_then_slow
+    with pytest.raises(KeyboardInterrupt), client:
+        client.effect(agent_id, "run", "charge", pytest.fail, ttl=TTL_S)
+    with Statehouse(cluster.endpoints) as other:
+        assert (other.leases.list(agent_id), other.effects.list_unknown(agent_id)) == ([], [])
+        assert other.effect(agent_id, "run", "charge", lambda: "receipt") == "receipt"
+
+
+@on_event_loop
+async def test_a_start_is_not_withdrawn_once_another_worker_has_taken_over(cluster, agent_id):
+    async def cancel_once(_):
+        if not scope.cancel_called:
+            await cancel(scope)
+
+    async def take_over():
+        await other.leases.revoke(agent_id, "effects/run/charge")
+        with pytest.raises(ZeroDivisionError):
+            await other.effect(agent_id, "run", "charge", lambda: 1 / 0, on_unknown="retry")
+
+    async with AsyncStatehouse(cluster.endpoints) as other:
+        with before_commit(2, take_over):  # After the start and its repeat comes the withdrawal.
+            async with AsyncStatehouse(cluster.endpoints) as client:
+                after_call(client, "Commit", cancel_once)
+                with anyio.CancelScope() as scope:
+                    await client.effect(agent_id, "run", "charge", pytest.fail)
+        with pytest.raises(EffectUnknownError, match="ZeroDivisionError"):
+            await other.effect(agent_id, "run", "charge", pytest.fail)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fatal_commit", ["start", "outcome"])
+def test_deadlines_in_a_failover_neither_block_nor_repeat_effects(fresh_cluster, fatal_commit):
+    cluster, keys = fresh_cluster(), [str(number) for number in range(40)]
+    leader = cluster.node(cluster.leader())
+    calls, timeouts, is_killed = Counter(), [], asyncio.Event()
+
+    def kill_leader():
+        if not is_killed.is_set():
+            leader.signal(signal.SIGKILL)
+            is_killed.set()
+
+    async def request(client, key):
+        async def action():
+            calls[key] += 1
+            if not is_killed.is_set():
+                if len(calls) == len(keys):
+                    kill_leader()
+                await is_killed.wait()
+                deadline.reschedule(asyncio.get_running_loop().time() + 0.25)
+            return key
+
+        effect = partial(client.effect, "bank", "run", "pay", action, key=key)
+        try:
+            async with asyncio.timeout(0.25 if fatal_commit == "start" else None) as deadline:
+                await effect()
+        except TimeoutError:
+            timeouts.append(key)
+        return await effect()
+
+    async def main():
+        async with AsyncStatehouse(cluster.endpoints) as client:
+            await client.effect("bank", "run", "connect", lambda: None)
+            unary = client._session.unary
+
+            def killing(name, *arguments, **options):
+                if name == "Commit" and fatal_commit == "start":
+                    kill_leader()
+                return unary(name, *arguments, **options)
+
+            client._session.unary = killing
+            return await asyncio.gather(*(request(client, key) for key in keys))
+
+    assert asyncio.run(main()) == keys
+    assert (calls, len(timeouts) > len(keys) / 2) == (Counter(keys), True)
+
+
+MCP_SERVER = """
+import sys
+from mcp.server.mcpserver import MCPServer
+from statehouse import AsyncStatehouse
+
+server, client = MCPServer("claims"), AsyncStatehouse(sys.argv[1])
+counts = {"waiting": 0, "cancelled": 0}
+unary = client._session.unary
+
+async def counted(name, *arguments, **options):
+    counts["waiting"] += name == "WaitForLease"
+    return await unary(name, *arguments, **options)
+
+client._session.unary = counted
+
+@server.tool()
+async def work(agent_id: str) -> str:
+    try:
+        async with client.claim(agent_id):
+            return "done"
+    except BaseException:
+        counts["cancelled"] += 1
+        raise
+
+@server.tool()
+async def count(name: str) -> str:
+    return str(counts[name])
+
+server.run()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.network
+def test_an_mcp_server_survives_cancelled_tool_calls(cluster, agent_id):
+    server = StdioServerParameters(
+        command=sys.executable, args=["-P", "-c", MCP_SERVER, cluster.endpoints]
+    )
+
+    async def main():
+        async def call(tool, **arguments):
+            return (await session.call_tool(tool, arguments)).content[0].text
+
+        async def until_count(name, minimum):
+            while int(await call("count", name=name)) < minimum:
+                await asyncio.sleep(0.005)
+
+        async with (
+            asyncio.timeout(240),
+            AsyncStatehouse(cluster.endpoints) as client,
+            stdio_client(server, sys.__stderr__) as streams,
+            ClientSession(*streams) as session,
+        ):
+            await session.initialize()
+            async with client.claim(agent_id, ttl=TTL_S):
+                for number in range(1, 101):
+                    async with anyio.create_task_group() as group:
+                        group.start_soon(partial(call, "work", agent_id=agent_id))
+                        await until_count("waiting", number)
+                        group.cancel_scope.cancel()
+                    await until_count("cancelled", number)
+            assert await call("work", agent_id=agent_id) == "done"
+
+    asyncio.run(main())

@@ -1,9 +1,13 @@
 """Watches and subscriptions deliver every commit once, on both clients and across failovers."""
 
 import itertools
+import subprocess
+import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from statehouse.errors import CursorMovedError, PointOutOfRangeError
@@ -268,3 +272,40 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
         assert watched == commit_timestamps
         assert subscribed == commit_timestamps
         assert len(client.list_keys("effects")) == len(commit_timestamps)
+
+
+@pytest.mark.parametrize("options", [{}, {"everything": True}])
+def test_replay_rejects_a_unix_time_but_not_a_range_beyond_the_last_commit(client, options):
+    last = put(client, "replayed", "key", 1)
+    for point in ({"start_ts": int(time.time())}, {"end_ts": time.time_ns() // 10**6}):
+        with pytest.raises(PointOutOfRangeError, match="looks like a Unix time"):
+            list(client.replay(**point, **options))
+    assert list(client.replay("replayed", last + 10**6)) == []
+    assert len(list(client.replay("replayed", last, 9_999_999_999))) == 1
+
+
+STOPPED_MAILER = """
+import sys
+from statehouse import Statehouse
+
+def send_mail(order, idempotency_key):
+    signal.raise_signal(signal.SIGTERM)
+    print(order)
+
+with Statehouse(sys.argv[1], namespace=sys.argv[2]) as client:
+    run_mailer(client, send_mail)
+"""
+
+
+@pytest.mark.network
+def test_the_documented_worker_finishes_its_event_after_sigterm(cluster, agent_id):
+    page = (Path(__file__).parents[2] / "docs/sdk/watches.md").read_text("utf-8")
+    (recipe,) = [block for block in page.split("```") if "def run_mailer" in block]
+    program = recipe.removeprefix("python") + STOPPED_MAILER
+    with Statehouse(cluster.endpoints, namespace=agent_id) as client:
+        first, _ = [client.put("shop", f"order/{order}", order) for order in ("first", "second")]
+        command = [sys.executable, "-P", "-c", program, cluster.endpoints, agent_id]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        assert (result.returncode, result.stdout, result.stderr) == (0, "first\n", "")
+        assert [cursor.position for cursor in client.cursors.list()] == [first]
+        assert client.effects.list_unknown("mails") == []

@@ -53,6 +53,7 @@ from statehouse._calls import (
     replay,
     retention,
     search,
+    slips,
     text_search,
 )
 from statehouse._calls.attachments import Attacher, touch
@@ -254,6 +255,7 @@ class AsyncStatehouse:
     async def close(self) -> None:
         """Close all connections. Calls in flight in other tasks fail.
 
+        It first waits up to 5 s for the clean-up of abandoned calls, also after a cancellation.
         The last client of a data directory also waits until its node has exited. Closing a
         client from `with_options`, `as_of` or a claim does nothing.
         """
@@ -544,6 +546,10 @@ class AsyncStatehouse:
         options: ReadOptions,
     ) -> StateResult:
         is_latest = at is None and version is None and scope.point is None
+        if is_latest:
+            for watch in slips.watches.get():
+                address = commits.key_address(scope.namespace, agent_id, key)
+                watch.note_read(self._session.op_ids, address)
         if is_latest and not (options or scope.stale):
             # Fast path: the most common read builds no protobuf message.
             address = commits.key_address(scope.namespace, agent_id, key)
@@ -1406,6 +1412,9 @@ class AsyncStatehouse:
         have no side effects. For a counter or a budget that many workers share, use `increment`,
         which never conflicts.
 
+        If `fn` writes through this client, or reads a key with the client's `get` and then writes
+        it without a condition, it gets an `OutsideTransactionWarning`.
+
         Args:
             fn: An async function that takes the transaction.
             attempts: The maximum number of times to run `fn`.
@@ -1443,7 +1452,8 @@ class AsyncStatehouse:
                 async with self._begin(metadata) as tx:
                     if metadata.get("idempotency_key") is not None:
                         await self._session.run(tx._choose_snapshot)
-                    result = await self._session.result_of(fn(tx))
+                    with slips.Watch(self._session.op_ids, tx):
+                        result = await self._session.result_of(fn(tx))
                     callbacks.checked_result(result, "fn")
                 return result
             except CursorMovedError:
@@ -1686,6 +1696,7 @@ class AsyncStatehouse:
 
         Raises:
             InvalidRequestError: Mutually exclusive arguments were passed.
+            PointOutOfRangeError: A number is a Unix time, far beyond the last commit.
             TrimmedError: Retention has removed events from `start_ts` on. Without `start_ts`, the
                 replay starts at the oldest retained event.
 

@@ -539,7 +539,9 @@ class EffectStore:
             caused_by=list(dict.fromkeys([*self._metadata.caused_by, *causes])),
             extra={**self._metadata.extra, STATE_METADATA: effect.state},
         )
-        return AsyncTransaction(self._session, self._scope, None, metadata)
+        tx = AsyncTransaction(self._session, self._scope, None, metadata)
+        tx._is_coordination = True
+        return tx
 
 
 async def _end(attempt: _Attempt, record_outcome: Callable[[], Awaitable[Effect]]) -> Effect:

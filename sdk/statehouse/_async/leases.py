@@ -71,13 +71,15 @@ class AsyncLease(HeldLease):
         try:
             await self._acquire(None)
         except BaseException:
-            if self.commit_ts:  # The caller will not know that it holds the lease.
+            # Nothing renews it, and the caller will not know that it holds the lease.
+            if self.commit_ts and self._stop_renewing is None:
                 await self._release_in_background()
             raise
 
     async def _acquire(self, together_with: BaseTransaction | None) -> None:
         self._release = self._stop_renewing = None
         await self._session.run(leases.acquire, self, self._wait_s, self._claims, together_with)
+        self._release = None  # Another user of this object may have released it meanwhile.
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     async def release(self) -> None:

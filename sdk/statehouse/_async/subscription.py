@@ -59,14 +59,17 @@ class AsyncSubscription(SubscriptionReader):
             The new position, a commit_ts.
 
         Raises:
-            CursorMovedError: Another subscriber with the same name moved the cursor; subscribe
-                again.
+            CursorMovedError: Another subscriber with the same name moved the cursor, or a
+                cancelled transaction did; subscribe again.
             OutcomeUnknownError: The cursor may have moved. Call `ack` again to find out.
         """
         return await self._session.run(self._acknowledge_event, event)
 
     async def close(self) -> None:
-        """Stop iterating; an iteration in another task stops within 20 s. The cursor stays."""
+        """Stop iterating. The cursor stays, and the event in hand can still be acknowledged.
+
+        A loop that is waiting for an event ends within about 5 s, or 20 s if its node hangs.
+        """
         self.closed = True
 
     async def __aenter__(self) -> Self:

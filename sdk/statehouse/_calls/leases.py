@@ -52,7 +52,7 @@ async def acquire(
     lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
-        tx = together_with or BaseTransaction(lease.namespace, None, None, claims)
+        tx = together_with or _transaction(lease, claims)
         is_alone, together_with = together_with is None, None
         tx._buffer_system_change(
             lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
@@ -124,7 +124,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     if token == lease._releasing_ts or (has_ended and token == lease._ending_ts):
         return retry_s  # Our own commit is ending it, so a renewal would only be rejected.
     sent_s = time.monotonic()
-    tx = BaseTransaction(lease.namespace, None, None)
+    tx = _transaction(lease)
     tx._skips_queue = True
     tx._operations.append(commits.renewal(lease, token))
     try:
@@ -175,7 +175,7 @@ class Release:
         self._lease = lease
         self._token = lease.commit_ts
         self._stop_renewing = stop_renewing
-        self._tx = BaseTransaction(lease.namespace, None, None)
+        self._tx = _transaction(lease)
         self._tx._commit_attempted = True  # Nobody need be warned if it is dropped unsent.
         self._tx._require(commits.expects_lease(lease))
         self._tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
@@ -214,6 +214,12 @@ async def _release_abandoned(session: Session, lease: HeldLease, tx: BaseTransac
     if commit_ts := await tx._learn_outcome(session):
         lease._set_held(commit_ts, time.monotonic())
         await Release(lease).run(session)
+
+
+def _transaction(lease: HeldLease, claims: tuple[HeldLease, ...] = ()) -> BaseTransaction:
+    tx = BaseTransaction(lease.namespace, None, None, claims)
+    tx._is_coordination = True
+    return tx
 
 
 async def revoke(session: Session, tx: BaseTransaction, agent_id: str, name: str) -> int:

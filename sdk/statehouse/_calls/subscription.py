@@ -77,7 +77,6 @@ class SubscriptionReader:
 
     def _position_for(self, event: ReplayEvent | int) -> int | None:
         """Return the position that acknowledges an event, or None if it is already acknowledged."""
-        self._check_open()
         position = event.commit_ts if isinstance(event, ReplayEvent) else event
         requests.checked_number(position, "the commit_ts to acknowledge")
         return position if position > self.position else None
@@ -90,10 +89,6 @@ class SubscriptionReader:
         """Record that one of this subscriber's commits moved the cursor."""
         if version > self.version:
             self.position, self.version = position, version
-
-    def _check_open(self) -> None:
-        if self.closed:
-            raise errors.StatehouseError(f"subscription {self.name!r} is closed; subscribe again")
 
     def __repr__(self) -> str:
         scope = f"{self.agent_id or 'all agents'} {self.prefix}".strip()
@@ -199,7 +194,8 @@ class SubscriptionReader:
         await committed(session, tx, description, "acknowledge again to learn the outcome")
 
     def _follow(self, session: Session) -> AsyncGenerator[Iterable[Any], None]:
-        self._check_open()
+        if self.closed:
+            raise errors.StatehouseError(f"subscription {self.name!r} is closed; subscribe again")
         request = requests.watch(
             self.namespace,
             self.agent_id,

@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, aclosing, closing, nullcontext, s
 from importlib import import_module
 from typing import Any, TypeVar, TypeVarTuple
 
+from statehouse._session.ids import OpIds
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
 from statehouse._shared import cleanup
@@ -422,6 +423,11 @@ class InlineSession:
         await self._session.sleep(seconds)
 
     @property
+    def op_ids(self) -> OpIds:
+        """As `Session.op_ids`."""
+        return self._session.op_ids
+
+    @property
     def cluster_id(self) -> str:
         """As `Session.cluster_id`."""
         return self._session.cluster_id
@@ -456,6 +462,7 @@ class WorkerSession:
         self._session = session
         self._loop = asyncio.get_running_loop()
         self._closed: Future[None] = Future()
+        self.op_ids = session.op_ids
 
     def run(
         self,

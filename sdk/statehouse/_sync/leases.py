@@ -72,13 +72,15 @@ class Lease(HeldLease):
         try:
             self._acquire(None)
         except BaseException:
-            if self.commit_ts:  # The caller will not know that it holds the lease.
+            # Nothing renews it, and the caller will not know that it holds the lease.
+            if self.commit_ts and self._stop_renewing is None:
                 self._release_in_background()
             raise
 
     def _acquire(self, together_with: BaseTransaction | None) -> None:
         self._release = self._stop_renewing = None
         self._session.run(leases.acquire, self, self._wait_s, self._claims, together_with)
+        self._release = None  # Another user of this object may have released it meanwhile.
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     def release(self) -> None:

@@ -17,6 +17,7 @@ from statehouse.conversations import Placeholder
 from statehouse.conversations._threads.outline import Totals
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
+from statehouse.models.effects import STATE_METADATA, is_routine_lease
 from statehouse.models.events import (
     LeaseChange,
     Operation,
@@ -243,13 +244,26 @@ def hue(name: str) -> str:
 
 
 def has_author(event: ReplayEvent) -> bool:
-    """Return whether to say who made a commit. Expiries and leases normally have no actor."""
+    """Return whether to say who made a commit. Expiries, leases and effects often have none."""
     if event.metadata.actor or event.user or not event.operations:
         return True
-    return not all(
+    return not is_effect(event.metadata) and not all(
         operation.action == "expire" or isinstance(operation.system_change, LeaseChange)
         for operation in event.operations
     )
+
+
+def is_effect(metadata: Metadata) -> bool:
+    """Return whether a commit is an effect's start or outcome.
+
+    Its reason begins with "effect", so the badge of a missing actor would read "unknown effect".
+    """
+    return STATE_METADATA in metadata.extra
+
+
+def shown_operations(event: ReplayEvent) -> list[Operation]:
+    """Return a commit's operations, without the lease that an effect takes and releases."""
+    return [operation for operation in event.operations if not is_routine_lease(operation)]
 
 
 def headline(event: ReplayEvent) -> str:

@@ -172,11 +172,10 @@ class TestAcknowledging:
         with pytest.raises(InvalidRequestError):
             session.run(reader._acknowledge_event(session, invalid))
 
-    def test_closed_subscription_raises(self):
-        session, reader = existing_subscription()
+    def test_closed_subscription_acknowledges_but_delivers_nothing(self):
+        session, reader = existing_subscription(state.CommitResponse(commit_ts=50, versions=[4]))
         reader.closed = True
-        with pytest.raises(StatehouseError, match="closed"):
-            session.run(reader._acknowledge_event(session, 7))
+        assert session.run(reader._acknowledge_event(session, 49)) == 49
         with pytest.raises(StatehouseError, match="closed"):
             reader._follow(session)
 
