@@ -399,7 +399,7 @@ class InlineSession:
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
         self.result_of = AsyncSession.result_of
-        self.is_caller_cancelled = session.is_caller_cancelled
+        self.is_caller_cancelled = BlockingSession.is_caller_cancelled
 
     def jitter(self) -> float:
         """As `Session.jitter`."""
