@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from itertools import count
 from unittest.mock import patch
 
+from statehouse._session.drivers import BlockingSession
 from statehouse._session.session import Session
 
 from statehouse import UnavailableError
@@ -24,6 +25,13 @@ def before_commit(position, other):
     with patch.object(Session, "unary", gated):
         yield
     assert not is_pending, f"the call made no commit {position}"
+
+
+@contextmanager
+def without_clean_up():
+    """Let an exception stand for a crash, after which no blocking client cleans up."""
+    with patch.object(BlockingSession, "detach"), patch.object(BlockingSession, "clean_up"):
+        yield
 
 
 async def outage():
