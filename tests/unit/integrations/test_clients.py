@@ -151,6 +151,7 @@ def test_options_cannot_be_combined_with_a_client(statehouse):
         Clients(statehouse, namespace="other")
 
 
+@pytest.mark.filterwarnings("ignore::statehouse.errors.OutsideTransactionWarning")
 def test_synchronous_calls_retry_conflicts_and_stream_without_an_event_loop(statehouse):
     values_read = []
 

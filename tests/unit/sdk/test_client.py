@@ -239,6 +239,7 @@ class TestTransact:
 
         assert [client.transact(add) for _ in range(3)] == [1, 2, 3]
 
+    @pytest.mark.filterwarnings("ignore::statehouse.errors.OutsideTransactionWarning")
     def test_retries_on_conflict(self, client):
         runs = []
 
