@@ -5,6 +5,7 @@ import signal
 from collections import Counter
 from contextlib import suppress
 from functools import partial, wraps
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -329,6 +330,33 @@ def test_an_effect_can_run_after_ctrl_c_and_close(cluster, agent_id):
     with Statehouse(cluster.endpoints) as other:
         assert (other.leases.list(agent_id), other.effects.list_unknown(agent_id)) == ([], [])
         assert other.effect(agent_id, "run", "charge", lambda: "receipt") == "receipt"
+
+
+def test_a_commit_whose_response_met_ctrl_c_is_not_denied_in_an_outage(cluster, agent_id):
+    with Statehouse(cluster.endpoints) as client:
+        tx = client.begin_transaction()
+        tx.put(agent_id, "paid", 10)
+        with (
+            patch.object(tx, "_record_commit", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            tx.commit()
+        commit_ts = client.get_state(agent_id, "paid").commit_ts
+    assert tx.commit() == commit_ts  # The closed client reaches no node.
+
+
+def test_an_effect_releases_its_lease_if_reading_its_result_raises(cluster, agent_id):
+    class LazyResponse(dict):
+        def __iter__(self):
+            raise ConnectionError
+
+        items = values = __iter__
+
+    with Statehouse(cluster.endpoints) as client, pytest.raises(ConnectionError):
+        client.effect(agent_id, "run", "charge", lambda: LazyResponse(id=1), ttl=TTL_S)
+    with Statehouse(cluster.endpoints) as other:
+        assert other.leases.list(agent_id) == []
+        assert len(other.effects.list_unknown(agent_id)) == 1
 
 
 @on_event_loop

@@ -240,7 +240,8 @@ class EffectStore:
 
     async def _clean_up(self, effect: Effect, attempt: _Attempt) -> None:
         """Finish an abandoned attempt. The release is last, so that no waiter sees it half done."""
-        with suppress(StatehouseError):
+        # Encoding the result can raise anything again, and the lease would be renewed for ever.
+        with suppress(Exception):
             if not attempt.is_called:
                 await self._withdraw(effect, attempt)
             elif await self._learn_outcome(attempt.last_write):

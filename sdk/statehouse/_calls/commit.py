@@ -55,6 +55,8 @@ class PendingCommit:
 
     async def send(self, *, skips_queue: bool = False) -> state.CommitResponse:
         """Send the commit and return the response, or raise a TransactionError."""
+        if self._response is not None:
+            return self._response  # Ctrl-C has kept it from the transaction.
         session = self._session
         retry = session.retry_state("Commit", uncertain=self.uncertain)
         retry.skips_queue = skips_queue
