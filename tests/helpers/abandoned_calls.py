@@ -234,9 +234,27 @@ TABLE = {
 }
 
 
+PURE_MODULES = (
+    "statehouse._values.",
+    "statehouse._wire.",
+    "statehouse.conversations._decoding.",
+    "statehouse.conversations._formats.",
+    "statehouse.integrations.langgraph._decoder.",
+    "statehouse.integrations.langgraph._format.",
+    "statehouse_proto.varints",
+)
+"""These only encode and decode, so Ctrl-C inside them is the same as at their entry."""
+
+
+def is_pure(frame):
+    return frame.f_globals.get("__name__", "").startswith(PURE_MODULES)
+
+
 def is_spared(frame, event):
-    """Return whether Ctrl-C is not pressed here: in a row, or in a gap that the design names."""
+    """Return whether Ctrl-C is not pressed here: in a row, in pure code, or in a known gap."""
     if frame.f_code.co_filename == __file__:
+        return True
+    if is_pure(frame.f_back if event == "call" else frame):
         return True
     if event == "call" and frame.f_code in (Lease.__exit__.__code__, Lease.release.__code__):
         return True
