@@ -67,7 +67,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n2, peer: n3}
             exp_annotations: {summary: "n2 cannot reach n3, although another node can: check the network between them.", runbook: "docs/runbook.md#statehouselinkdown"}
-  - name: clusters of one and of two nodes are as safe as they can be
+  - name: in clusters of one and of two nodes, no member has failed
     interval: 15s
     input_series:
       - {series: 'statehouse_voters{job="one",instance="n1"}', values: '1x60'}
@@ -76,6 +76,44 @@ tests:
       - {series: 'statehouse_voters_connected{job="two",instance="n1"}', values: '2x60'}
     alert_rule_test:
       - {eval_time: 14m, alertname: StatehouseQuorumAtRisk, exp_alerts: []}
+  - name: one replacement is never finished, and another takes twenty minutes
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_voters{job="forgotten",instance="n1"}', values: '3x4 2x55'}
+      - {series: 'statehouse_voters{job="finished",instance="n1"}', values: '3x4 2x19 3x35'}
+      - {series: 'statehouse_voters{job="single",instance="n1"}', values: '1x60'}
+    alert_rule_test:
+      - {eval_time: 24m, alertname: StatehouseTwoVoters, exp_alerts: []}
+      - {eval_time: 34m, alertname: StatehouseTwoVoters, exp_alerts: []}
+      - eval_time: 36m
+        alertname: StatehouseTwoVoters
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forgotten}
+            exp_annotations: {summary: "forgotten has only two voters, so writes stop if either does: add a third.", runbook: "docs/runbook.md#statehousetwovoters"}
+  - name: one node gets a wrong certificate, and another is scraped during its renewal
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_certificate_refused{job="a",instance="n1"}', values: '0 1x10'}
+      - {series: 'statehouse_certificate_refused{job="a",instance="n2"}', values: '0 1 0x9'}
+    alert_rule_test:
+      - {eval_time: 1m45s, alertname: StatehouseCertificateRefused, exp_alerts: []}
+      - eval_time: 7m
+        alertname: StatehouseCertificateRefused
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a, instance: n1}
+            exp_annotations: {summary: "n1 refuses its certificate files, and could not start again: statehousectl cluster status shows why.", runbook: "docs/runbook.md#statehousecertificaterefused"}
+  - name: one node stays at its connection limit, and another touches it
+    interval: 15s
+    input_series:
+      - {series: 'statehouse_near_connection_limit{job="a",instance="n1"}', values: '0 1x20'}
+      - {series: 'statehouse_near_connection_limit{job="a",instance="n2"}', values: '0 1 1 0x18'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: StatehouseConnectionLimit, exp_alerts: []}
+      - eval_time: 2m
+        alertname: StatehouseConnectionLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: n1}
+            exp_annotations: {summary: "n1 is at or near its connection limit: its log names the host that holds the most.", runbook: "docs/runbook.md#statehouseconnectionlimit"}
   - name: no quorum confirms a node's history
     interval: 15s
     input_series:

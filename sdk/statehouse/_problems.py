@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Final, Literal
 
+from statehouse._shared.node_messages import NOT_ADDED
 from statehouse.models.cluster import Member, NodeStatus
 from statehouse.models.state import Model
 
@@ -19,11 +20,14 @@ _SEVERITIES: Final = ("error", "unknown", "warning")
 _HISTORY_CONFIRMED_AGE_S_MAX: Final = 600
 _RETENTION_PASS_AGE_S_MAX: Final = 2 * 86_400
 _CERTIFICATE_WARNING_S: Final = 14 * 86_400
+RENEWAL_S: Final = 10.0
+"""The files of a renewal arrive one by one, so a node may refuse them for this long."""
 
 # Sections of the runbook. Most are named after their alert.
 _DOWN: Final = "docs/runbook.md#statehousedown"
 _NO_LEADER: Final = "docs/runbook.md#statehousenoleader"
 _QUORUM_AT_RISK: Final = "docs/runbook.md#statehousequorumatrisk"
+_TWO_VOTERS: Final = "docs/runbook.md#statehousetwovoters"
 _MEMBER_DOWN: Final = "docs/runbook.md#statehousememberdown"
 _LINK_DOWN: Final = "docs/runbook.md#statehouselinkdown"
 _LAG: Final = "docs/runbook.md#statehousereplicationlag"
@@ -34,6 +38,9 @@ _CORRUPT: Final = "docs/runbook.md#statehousedatacorrupt"
 _EXPIRY_STOPPED: Final = "docs/runbook.md#statehouseexpirystopped"
 _RETENTION_BEHIND: Final = "docs/runbook.md#statehouseretentionbehind"
 _CERTIFICATE: Final = "docs/runbook.md#statehousecertificateexpiring"
+_CERTIFICATE_REFUSED: Final = "docs/runbook.md#statehousecertificaterefused"
+_CONNECTION_LIMIT: Final = "docs/runbook.md#statehouseconnectionlimit"
+_NODE_PROBLEMS: Final = "docs/runbook.md#node-problems"
 _NO_DATA: Final = "docs/runbook.md#nodes-say-initialize-or-restore"
 _DISAGREEMENT: Final = "docs/runbook.md#nodes-disagree"
 _NOT_REPORTED: Final = "docs/runbook.md#a-state-is-unknown"
@@ -70,13 +77,13 @@ class Survey:
         first: The status of the node that supplied the member list.
         nodes: The status of each member by name, or None if it did not respond.
         unreachable: The error for each address that did not respond.
-        foreign: Configured endpoints that belong to another cluster.
+        others: The statuses of the configured endpoints that are not a member's address.
     """
 
     first: NodeStatus
     nodes: Mapping[str, NodeStatus | None]
     unreachable: Mapping[str, str]
-    foreign: Sequence[NodeStatus] = ()
+    others: Sequence[NodeStatus] = ()
 
     @property
     def responding(self) -> list[NodeStatus]:
@@ -113,9 +120,11 @@ def find_problems(survey: Survey, *, now_s: float) -> list[Problem]:
             problems += _storage_problems(name, node)
             problems += _service_problems(name, node, survey)
             problems += _certificate_problems(name, node, now_s)
+            problems += _connection_limit_problems(name, node)
     for member in survey.first.members:
         problems += _connection_problems(member, survey)
     problems += _link_problems(survey)
+    problems += _nodes_not_added(survey)
     problems += _disagreements(survey)
     problems += _leadership_problems(survey)
     for leader in survey.leaders:
@@ -237,7 +246,25 @@ def _service_problems(name: str, node: NodeStatus, survey: Survey) -> Iterator[P
         yield not_serving(f"is not ready: {node.problem}", _LAG)
 
 
+def may_be_renewing(node: NodeStatus) -> bool:
+    """Whether the node refuses its certificate files, but the rest of them may yet arrive."""
+    return bool(node.certificate_fault) and node.certificate_fault_age_s < RENEWAL_S
+
+
+def why_it_cannot_start(node: NodeStatus, now_s: float) -> str:
+    """Why a running node's certificate would keep it from starting again; "" if it would not."""
+    if node.certificate_fault:
+        return node.certificate_fault
+    if node.certificate_expires_at and node.certificate_expires_at.timestamp() <= now_s:
+        return "its certificate has expired: run `statehousectl cert renew`"
+    return ""
+
+
 def _certificate_problems(name: str, node: NodeStatus, now_s: float) -> Iterator[Problem]:
+    if node.certificate_fault and not may_be_renewing(node):
+        summary = f"{name} could not start again"
+        message = f"{summary}, because it refuses its certificate files: {node.certificate_fault}"
+        yield Problem("error", name, summary, message, _CERTIFICATE_REFUSED)
     if node.certificate_expires_at is None:
         return
     remaining_s = node.certificate_expires_at.timestamp() - now_s
@@ -249,6 +276,13 @@ def _certificate_problems(name: str, node: NodeStatus, now_s: float) -> Iterator
     yield Problem(
         severity, name, summary, f"{summary}: run `statehousectl cert renew`", _CERTIFICATE
     )
+
+
+def _connection_limit_problems(name: str, node: NodeStatus) -> Iterator[Problem]:
+    if node.near_connection_limit:
+        summary = f"{name} is at or near its connection limit"
+        message = f"{summary}: its log names the host that holds the most"
+        yield Problem("warning", name, summary, message, _CONNECTION_LIMIT)
 
 
 def _connection_problems(member: Member, survey: Survey) -> Iterator[Problem]:
@@ -344,6 +378,12 @@ def _quorum_problems(leader: NodeStatus) -> Iterator[Problem]:
     if failed and len(voters) - len(failed) <= quorum:
         message = f"without {', '.join(failed)}, the cluster cannot afford to lose another member"
         yield Problem("error", "", "quorum at risk", message, _QUORUM_AT_RISK)
+    elif len(voters) == 2:
+        message = (
+            "the cluster has only two voters, so writes stop if either does: add a third with "
+            "`statehousectl cluster add`"
+        )
+        yield Problem("warning", "", "only two voters", message, _TWO_VOTERS)
 
 
 # -- Comparing the nodes
@@ -369,10 +409,35 @@ def _leadership_problems(survey: Survey) -> Iterator[Problem]:
     yield Problem("error", "", "no leader", message, _NO_LEADER)
 
 
+def _nodes_not_added(survey: Survey) -> Iterator[Problem]:
+    """Yield a warning for each configured endpoint that waits to be added."""
+    waiting: list[str] = []
+    for node in survey.others:
+        # A node that has a member's name cannot be added, and that member has its own problem.
+        can_be_added = node.name not in survey.nodes and not _is_foreign(node, survey)
+        if node.lifecycle == "joining" and can_be_added:
+            waiting.append(node.address)
+    member_addresses = {member.client_address for member in survey.first.members}
+    for address, error in survey.unreachable.items():
+        if NOT_ADDED in error and address not in member_addresses:
+            waiting.append(address)
+    for address in waiting:
+        message = (
+            f"the node at {address} is not a member, and waits to be added: run "
+            "`statehousectl cluster add` with its peer address"
+        )
+        yield Problem("warning", "", "a node waits to be added", message, _NODE_PROBLEMS)
+
+
+def _is_foreign(node: NodeStatus, survey: Survey) -> bool:
+    return node.cluster_id not in ("", survey.first.cluster_id)
+
+
 def _disagreements(survey: Survey) -> Iterator[Problem]:
     """Yield other clusters, and the nodes at the same position that differ in their state."""
-    for node in survey.foreign:
-        yield _cluster_mismatch(survey.first, node)
+    for node in survey.others:
+        if _is_foreign(node, survey):
+            yield _cluster_mismatch(survey.first, node)
     for node, other in combinations(survey.serving, 2):
         if node.cluster_id != other.cluster_id:
             continue

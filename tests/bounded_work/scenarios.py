@@ -95,6 +95,7 @@ OTHER_READS = {
     "access.CheckAccess": AGENT | {"verb": "read"},
     "access.ReplayAccess": {},
     "cluster.Status": {},
+    "cluster.GetLoad": {},
     "cluster.RecordThreadExpiry": NAMESPACE,
     "v1.GetState": AGENT | {"key": "k"},
     "v1.GetStateAtVersion": AGENT | {"key": "k", "version": 10**9},

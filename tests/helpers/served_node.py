@@ -196,10 +196,10 @@ def _now_us():
 
 
 @asynccontextmanager
-async def serving(directory, now_us=_now_us, certificates=None, port=0):
+async def serving(directory, now_us=_now_us, certificates=None, port=0, connections_max=None):
     """Yield a node that leads a single-node cluster. With certificates, it requires mutual TLS."""
     files = NodeFiles(directory / "data", "n1", now_us=now_us)
-    server = RpcServer(certificates)
+    server = RpcServer(certificates, connections_max)
     port = server.bind("127.0.0.1", port)
     server.bind_fast_path("127.0.0.1", 0)
     settings = ClusterSettings(

@@ -85,6 +85,27 @@ def test_only_a_user_who_could_run_a_job_can_silence_its_alert(secure):
             assert denied(client.cluster.record_thread_expiry)
 
 
+def test_only_an_admin_sees_who_loads_the_cluster(secure, capsys):
+    secure.create_user("indexer", roles=["reader"])
+    secure.create_user("on-call", roles=["operator", "reader"])
+    with secure.client("indexer") as indexer:
+        for _ in range(50):
+            indexer.get("bob", "secret")
+    url = ",".join(node.client_address for node in secure.nodes)
+
+    def show_load(user):
+        options = ["--url", url, "--credentials", str(secure.directory / f"certs/{user}.toml")]
+        return run([*options, "-o", "json", "cluster", "status", "--load"]), capsys.readouterr()
+
+    code, output = show_load("admin")
+    loads = {load["client"]: load for load in json.loads(output.out)}
+    assert (code, loads["indexer"]["commits_per_s"]) == (0, 0)
+    assert loads["indexer"]["reads_per_s"] >= 50 / 30
+    assert not any(name.startswith("node") for name in loads)
+    code, output = show_load("on-call")
+    assert (code, output.out, "on-call may not" in output.err) == (1, "", True)
+
+
 def test_a_chat_step_and_its_attribution_respect_permissions(secure):
     own = Grant.on("shop/chat/ben", "read", "write")
     secure.create_user("ben-bot", own, Grant.on("shop/policy", "read"))

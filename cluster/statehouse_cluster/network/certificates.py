@@ -79,6 +79,7 @@ class NodeCertificates:
         self._warned_days = math.inf
         self._reload_error = ""
         """The last reload error that was logged."""
+        self._refused_since_s = 0.0
         self._warn_about_expiry()
 
     def context(self, *, server_side: bool) -> ssl.SSLContext:
@@ -104,7 +105,12 @@ class NodeCertificates:
 
         Call this periodically: it also reloads changed files and warns about expiry.
         """
-        return self._current().info
+        info = self._current().info
+        with self._lock:
+            if not self._reload_error:
+                return info
+            age_s = time.monotonic() - self._refused_since_s
+            return info._replace(fault=self._reload_error, fault_age_s=age_s)
 
     def _current(self) -> _LoadedCertificates:
         with self._lock:
@@ -116,14 +122,16 @@ class NodeCertificates:
                 stats = self._stat_files()
                 if stats != self._file_stats:
                     previous, self._loaded = self._loaded, self._load()
-                    # Update only on success: the cause of a failure, such as the key's file mode or
-                    # the clock, may be fixed without changing the files.
+                    # Update only on success: the cause of a failure, such as the clock, may be
+                    # fixed without changing the files.
                     self._file_stats = stats
                     self._warned_days = math.inf
                     self.ca_removals += bool(previous.cas - self._loaded.cas)
                     self._report(f"loaded the new certificates in {self._paths[0].parent}")
                 self._reload_error = ""
             except CertificateError as error:
+                if not self._reload_error:
+                    self._refused_since_s = now_s
                 if str(error) != self._reload_error:
                     self._reload_error = str(error)
                     self._warn(
@@ -146,7 +154,7 @@ class NodeCertificates:
             )
             self._warn(f"{self._paths[1]} {expiry}; renew it: statehousectl cert renew")
 
-    def _stat_files(self) -> list[tuple[int, int, int]]:
+    def _stat_files(self) -> list[tuple[int, ...]]:
         try:
             stats = [path.stat() for path in self._paths]
         except PermissionError as error:
@@ -156,7 +164,11 @@ class NodeCertificates:
                 f"{error.filename}: {error.strerror}; use the directory that `statehousectl cert` "
                 "created for this node"
             ) from None
-        return [(stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in stats]
+        # A new mode or owner can keep the node from starting, just as new contents can.
+        return [
+            (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_mode, stat.st_uid)
+            for stat in stats
+        ]
 
     def _load(self) -> _LoadedCertificates:
         ca, certificate, key = self._paths

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Collection
 from statehouse._async.group import AsyncGroup
 from statehouse._calls import cluster
 from statehouse._shared.erasure_export import ErasureExport
-from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
+from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus, StateCopy
 
 
 class AsyncCluster(AsyncGroup):
@@ -33,6 +33,23 @@ class AsyncCluster(AsyncGroup):
             UnavailableError: The node did not respond.
         """
         return await self._session.run(cluster.status, address)
+
+    async def load(self, address: str) -> list[ClientLoad]:
+        """Return the rates of the calls that one node receives from each client. Needs no quorum.
+
+        A call that a peer has forwarded counts at that peer, so the members' rates can be added.
+
+        Args:
+            address: The client `host:port` of the node.
+
+        Returns:
+            The clients that have called it recently, in no particular order.
+
+        Raises:
+            UnavailableError: The node did not respond.
+            PermissionDeniedError: The caller lacks the `admin` permission.
+        """
+        return await self._session.run(cluster.load, address)
 
     async def initialize(self) -> None:
         """Form a new cluster from nodes with empty disks, and wait until it has a leader.

@@ -16,7 +16,7 @@ from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._transport.failure import FailedAttempt, without_url_advice
 from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
-from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
+from statehouse.models.cluster import ClientLoad, Leader, Member, NodeStatus, StateCopy
 from statehouse.models.state import datetime_of_us
 
 HEALTH_WAIT_S: Final = 5.0
@@ -46,6 +46,13 @@ async def status(session: Session, address: str | None) -> NodeStatus:
     addresses = [member.client_address for member in node_status.members]
     session.learn_members(addresses, has_leader=bool(node_status.leader_name))
     return node_status
+
+
+async def load(session: Session, address: str) -> list[ClientLoad]:
+    """Fetch the rates of the calls that the given node receives."""
+    timeout_s = min(2 * ATTEMPT_TIMEOUT_S, session.timeout_s)
+    response = await session.call_node("GetLoad", address, cluster.GetLoadRequest(), timeout_s)
+    return [decode.to_model(ClientLoad, client) for client in response.clients]
 
 
 async def status_of_only_cluster(session: Session) -> cluster.StatusResponse:

@@ -7,12 +7,15 @@ and click would take the second option for the reason. With quotes, it is an emp
 So every empty value is refused, unless the parameter's type is a `MayBeEmpty`.
 """
 
+import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 import click
 
 _OPTIONS_OF_ETCDCTL: Final = {"--endpoints": "--url"}
+_NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]")
 
 
 class MayBeEmpty:
@@ -42,6 +45,11 @@ class Command(click.Command):
                 ours = _OPTIONS_OF_ETCDCTL.get(error.option_name)
                 if ours and any(ours in parameter.opts for parameter in self.get_params(ctx)):
                     ctx.fail(f"No such option {error.option_name!r}. Did you mean {ours!r}?")
+                if _NEGATIVE_NUMBER.match(error.option_name):
+                    ctx.fail(
+                        "A negative number is read as an option; nothing was done. Give the"
+                        " options first, and write -- before the number, as in `-- -5`."
+                    )
                 raise
         return super().parse_args(ctx, args)
 
@@ -87,6 +95,24 @@ class Group(Command, click.Group):
     """A group with the same checks, for its own options and for the commands that it defines."""
 
     command_class = Command
+
+
+def require_database(directory: Path | None) -> None:
+    """Fail if a URL's directory holds no database, because a client would create an empty one.
+
+    From the wrong working directory, a backup or an erasure would then succeed on that.
+    """
+    if directory is None:
+        return
+    try:
+        (directory / "identity.json").stat()
+    except FileNotFoundError:
+        raise click.ClickException(
+            f"there is no database in {directory}; nothing was done. Check --url or"
+            " STATEHOUSE_URL, and the working directory"
+        ) from None
+    except OSError:
+        return  # Opening it fails with a more precise error.
 
 
 def _shown_name(parameter: click.Parameter) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from statehouse._calls import cluster
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse._sync.group import Group
-from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
+from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus, StateCopy
 
 
 class Cluster(Group):
@@ -34,6 +34,23 @@ class Cluster(Group):
             UnavailableError: The node did not respond.
         """
         return self._session.run(cluster.status, address)
+
+    def load(self, address: str) -> list[ClientLoad]:
+        """Return the rates of the calls that one node receives from each client. Needs no quorum.
+
+        A call that a peer has forwarded counts at that peer, so the members' rates can be added.
+
+        Args:
+            address: The client `host:port` of the node.
+
+        Returns:
+            The clients that have called it recently, in no particular order.
+
+        Raises:
+            UnavailableError: The node did not respond.
+            PermissionDeniedError: The caller lacks the `admin` permission.
+        """
+        return self._session.run(cluster.load, address)
 
     def initialize(self) -> None:
         """Form a new cluster from nodes with empty disks, and wait until it has a leader.

@@ -138,7 +138,7 @@ _ADVICE: Final = {
     "Hostname Verification": "its certificate is not valid for this host: use a name or address "
     "that was passed to `statehousectl cert`",
     "Socket closed": "it closed the connection: is this its client port, not its peer port? "
-    "Are the credentials missing or wrong?",
+    "Are the credentials missing or wrong? Does its log say that it is at its connection limit?",
 }
 """Advice for the user, by a substring of gRPC's error message."""
 

@@ -70,7 +70,7 @@ def demo(context: click.Context) -> None:
     # A node that is left to start on its own would create the deleted directory again.
     with _deferred_interrupt():
         directory = context.with_resource(tempfile.TemporaryDirectory(prefix="statehouse-demo-"))
-        settings = Settings(url=directory, output=context.obj.output)
+        settings = Settings(url=directory, output=context.obj.output, may_create_database=True)
         settings.client.health()
     thread_id = _fill(settings.client)
 

@@ -33,6 +33,7 @@ from statehouse.cli.settings import (
     at_option,
     command,
     connection_options,
+    creates_database,
     namespace_option,
     reason_option,
 )
@@ -184,6 +185,7 @@ def _text(snapshot: Snapshot) -> str:
     help="Allow loading into an agent that has keys. Keys in FILE are overwritten; others remain.",
 )
 @reason_option
+@creates_database
 def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     """Import a dump into AGENT.
 

@@ -159,6 +159,16 @@ class Investigation:
         return self._follower is not None and not self._follower.done()
 
     @property
+    def noes_in_a_row(self) -> int:
+        """How many of the latest decisions found nothing wrong."""
+        count = 0
+        for decision in reversed(self.decisions.values()):
+            if any(decision.verdicts.values()):
+                break
+            count += 1
+        return count
+
+    @property
     def with_all_customers(self) -> Trace | None:
         """The result of `start_full_csv`, unless the verdicts have changed since."""
         full, trace = self._with_all_customers, self.trace

@@ -1,7 +1,7 @@
 """Starts the console, on one client or with logins. `statehouse.gateway.server` serves it."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
@@ -48,6 +48,7 @@ async def open_console(
     warn: Callable[[str], None],
     *,
     url: str | None,
+    endpoints: Sequence[str],
     is_embedded: bool,
     token: str,
     address: Address,
@@ -59,6 +60,7 @@ async def open_console(
     """Build a console that acts as the client's user, and call `warn` if no node is reachable."""
     console = _console(
         client,
+        endpoints=endpoints,
         is_embedded=is_embedded,
         actor=actor,
         read_only=read_only,
@@ -86,6 +88,7 @@ def _now() -> datetime:
 def _console(
     client: AsyncStatehouse,
     *,
+    endpoints: Sequence[str] = (),
     is_embedded: bool = False,
     actor: str = "",
     read_only: bool,
@@ -94,7 +97,7 @@ def _console(
 ) -> Console:
     return Console(
         client=client,
-        nodes=Nodes(client, _now, is_embedded=is_embedded),
+        nodes=Nodes(client, _now, endpoints=endpoints, is_embedded=is_embedded),
         feeds={},
         now=_now,
         actor=actor,

@@ -48,6 +48,7 @@ class Database:
         self._url, self._credentials, self._timeout_s = url, credentials, timeout_s
         settings = config.resolve(url, None, timeout_s, environment, credentials)
         self.is_embedded = settings.directory is not None
+        self.endpoints = () if self.is_embedded else settings.endpoints
         self.has_credentials = settings.credentials is not None
         has_ca = self.has_credentials or bool(environment.get("STATEHOUSE_CA"))
         self.has_users = has_ca and not self.is_embedded

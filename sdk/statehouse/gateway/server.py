@@ -288,6 +288,7 @@ async def _add_console(
             client,
             warn,
             url=settings.url,
+            endpoints=database.endpoints,
             is_embedded=database.is_embedded,
             token=token,
             address=address,

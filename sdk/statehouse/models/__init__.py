@@ -16,7 +16,7 @@ from statehouse.models.auth import (
     User,
     UserChange,
 )
-from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus
+from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus
 from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, json_diff
 from statehouse.models.effects import Effect, EffectContext
 from statehouse.models.events import (
@@ -77,6 +77,7 @@ __all__ = [
     "Attached",
     "AttributesChange",
     "Backfill",
+    "ClientLoad",
     "Cursor",
     "CursorChange",
     "Diff",

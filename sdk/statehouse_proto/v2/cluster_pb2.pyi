@@ -150,6 +150,9 @@ class StatusResponse(_message.Message):
     STALLED_S_FIELD_NUMBER: _builtins.int
     HISTORY_CONFIRMED_AGE_S_FIELD_NUMBER: _builtins.int
     RETENTION_PASS_AGE_S_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FAULT_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FAULT_AGE_S_FIELD_NUMBER: _builtins.int
+    NEAR_CONNECTION_LIMIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -200,6 +203,13 @@ class StatusResponse(_message.Message):
     """The time since a quorum confirmed its history. Unset if none has since the node started."""
     retention_pass_age_s: _builtins.float
     """Reported by the leader only, if there are retention rules: the time since a pass finished."""
+    certificate_fault: _builtins.str
+    """Why it refuses the certificate files on its disk, with which it could not start. Empty if it
+    accepts them. The age is the time since it first refused them.
+    """
+    certificate_fault_age_s: _builtins.float
+    near_connection_limit: _builtins.bool
+    """Whether its clients hold at least 90 % of the connections that it accepts."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -245,10 +255,13 @@ class StatusResponse(_message.Message):
         stalled_s: _builtins.float | None = ...,
         history_confirmed_age_s: _builtins.float | None = ...,
         retention_pass_age_s: _builtins.float | None = ...,
+        certificate_fault: _builtins.str = ...,
+        certificate_fault_age_s: _builtins.float = ...,
+        near_connection_limit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "retention_pass_age_s", b"retention_pass_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_fault", b"certificate_fault", "certificate_fault_age_s", b"certificate_fault_age_s", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "near_connection_limit", b"near_connection_limit", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -309,6 +322,69 @@ class FastPath(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FastPath: _TypeAlias = FastPath  # noqa: Y015
+
+@_typing.final
+class GetLoadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadRequest: _TypeAlias = GetLoadRequest  # noqa: Y015
+
+@_typing.final
+class GetLoadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def clients(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClientLoad]: ...
+    def __init__(
+        self,
+        *,
+        clients: _abc.Iterable[Global___ClientLoad] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class ClientLoad(_message.Message):
+    """Averages over the last 15 to 30 seconds. They include calls that failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: _builtins.int
+    READS_PER_S_FIELD_NUMBER: _builtins.int
+    COMMITS_PER_S_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    """The user, or the host if clients do not authenticate."""
+    reads_per_s: _builtins.float
+    commits_per_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        client: _builtins.str = ...,
+        reads_per_s: _builtins.float = ...,
+        commits_per_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "commits_per_s", b"commits_per_s", "reads_per_s", b"reads_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClientLoad: _TypeAlias = ClientLoad  # noqa: Y015
 
 @_typing.final
 class AddMemberRequest(_message.Message):

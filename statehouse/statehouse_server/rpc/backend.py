@@ -19,15 +19,30 @@ CommitCallback = Callable[[Committed | Exception], None]
 class MethodCounts(Protocol):
     """Counts the calls of one method for monitoring."""
 
-    def end(self, code: str, started_s: float) -> None:
+    def end(self, code: str, started_s: float, user: str) -> None:
         """Count a completed call, given its gRPC status code and monotonic start time."""
 
-    def end_all(self, all_started_s: Sequence[float]) -> None:
+    def end_all(self, all_started_s: Sequence[float], user: str) -> None:
         """Count successful calls, given their monotonic start times."""
+
+
+class Load(Protocol):
+    """Counts the recent calls of each client. Times are monotonic."""
+
+    def count(self, client: str, is_commit: bool, now_s: float) -> None:
+        """Count one call."""
+
+    def rates(self, now_s: float) -> dict[str, tuple[float, float]]:
+        """Return the reads and commits per second of each client."""
 
 
 class Counts(Protocol):
     """The monitoring counters that the services update."""
+
+    near_connection_limit: bool
+
+    @property
+    def load(self) -> Load: ...
 
     def of_method(self, path: str) -> MethodCounts:
         """Return the counters of the method /package.Service/Name."""

@@ -7,22 +7,25 @@ serving node sent it, or before anything was sent. See docs/design/requests.md#f
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 import grpc
+from google.protobuf.message import DecodeError
 from statehouse_cluster.interfaces import MemberStatus
 from statehouse_proto import routing
 from statehouse_proto.services import CLUSTER_SERVICE, V1_SERVICE, methods
-from statehouse_proto.v2 import common_pb2
+from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError, invalid_argument
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.identity import Context, header_of
 from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backpressure import sockets
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.channels import Channels, details_in, leader_of
@@ -41,7 +44,7 @@ _SMALL_MESSAGE_BYTES: Final = 16 * 1024
 """Smaller requests are not limited here, so that large ones cannot crowd them out."""
 _EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
-_CLUSTER_METHODS: Final = frozenset(method.path for method in methods(CLUSTER_SERVICE).values())
+CLUSTER_METHODS: Final = frozenset(method.path for method in methods(CLUSTER_SERVICE).values())
 _V1_METHODS: Final = frozenset(method.path for method in methods(V1_SERVICE).values())
 
 
@@ -189,7 +192,7 @@ class Forwarder:
     async def _send_calls(
         self, hop: _Hop, context: Context, caller: Caller, failures: list[RequestError]
     ) -> None:
-        client = context.peer()
+        client, load_name = context.peer(), load_name_of(context, caller)
         self._request_budget.record_delivery(client, b"")
         # If either stream has ended, `exchange` detects that as well.
         with suppress(grpc.aio.BaseError, grpc.RpcError, asyncio.InvalidStateError):
@@ -197,12 +200,22 @@ class Forwarder:
                 while (payload := await context.read()) is not _EOF:
                     self._request_budget.record_delivery(client, payload, is_call=False)
                     caller.recheck()
+                    self._count_calls(load_name, payload)
                     with self._holding(payload):
                         await hop.call.write(payload)
                     del payload  # The next message may never come.
             except RequestError as failure:
                 failures.append(failure.with_traceback(None))
             await hop.call.done_writing()
+
+    def _count_calls(self, load_name: str, payload: bytes) -> None:
+        """Count the calls in a message of an Exchange, which the serving node does not count."""
+        load, now_s = self._backend.counts.load, time.monotonic()
+        with suppress(RequestError, DecodeError):  # The serving node rejects what is malformed.
+            calls = decoded(state_pb2.EncodedExchangeRequest, payload).calls
+            for call in calls[: limits.EXCHANGE_CALLS_MAX]:
+                is_commit = state_pb2.CallKind.FromString(call).HasField("commit")
+                load.count(load_name, is_commit, now_s)
 
     async def _read(self, hop: _Hop) -> Any:
         budget = self._response_budget
@@ -286,8 +299,18 @@ class Forwarder:
                 hop.end_within(0)
 
 
+def load_name_of(context: Context, caller: Caller) -> str:
+    """The name under which this node counts a call: its user, or else its host.
+
+    It is empty if a peer has sent the call, because only the node that the client called counts it.
+    """
+    if header_of(context, routing.HEADER).startswith(routing.FORWARDED):
+        return ""
+    return caller.user or sockets.host_of(context.peer())
+
+
 def _changes_membership(spec: MethodSpec) -> bool:
-    return spec.leader_only and spec.method.path in _CLUSTER_METHODS
+    return spec.leader_only and spec.method.path in CLUSTER_METHODS
 
 
 def _needs_leader(spec: MethodSpec, payload: bytes) -> bool:

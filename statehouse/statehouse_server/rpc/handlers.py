@@ -11,6 +11,7 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -28,7 +29,7 @@ from statehouse_server.rpc.backpressure.calls import only_request
 from statehouse_server.rpc.backpressure.quota_delay import QuotaDelay
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
-from statehouse_server.rpc.forwarding import Forwarder, RelayedError
+from statehouse_server.rpc.forwarding import CLUSTER_METHODS, Forwarder, RelayedError, load_name_of
 from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
@@ -52,6 +53,9 @@ _UNARY_LIMIT = "message_bytes_max", limits.MESSAGE_BYTES_MAX
 _STREAM_LIMIT = "stream_message_bytes_max", limits.STREAM_MESSAGE_BYTES_MAX
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 _SERIAL_DECODE_BYTES_MIN = 64 * 1024
+
+_user: ContextVar[str] = ContextVar("user", default="")
+"""The user of the call that this task serves, once it is authenticated."""
 
 
 class Handlers:
@@ -254,10 +258,13 @@ class Handlers:
         This precedes reading the request, so that rejected clients use no memory.
         """
         if self._controller is None:
+            self._count_load(context, spec, UNRESTRICTED)
             return await handle(UNRESTRICTED)
         with ExitStack() as stack:
             try:
                 caller = await self._controller.caller(context)
+                _user.set(caller.user)
+                self._count_load(context, spec, caller)
                 stack.enter_context(caller.calling())
             except Exception as error:
                 failure = failure_of(spec, error, self._on_unexpected)
@@ -266,6 +273,14 @@ class Handlers:
                 return await handle(caller)
         await self._delay(failure, _UNADMITTED_DELAYED_MAX)
         return await abort_call(context, failure, spec.error_prefix)
+
+    def _count_load(self, context: Context, spec: MethodSpec, caller: Caller) -> None:
+        """Count a call as a read or as a commit, as the quotas do."""
+        # An Exchange counts the calls that it carries. Administration neither reads nor commits.
+        if spec.method.client_streaming or spec.method.path in CLUSTER_METHODS:
+            return
+        if name := load_name_of(context, caller):
+            self._counts.load.count(name, not spec.counts_as_read, time.monotonic())
 
 
 def _log_if_privileged(spec: MethodSpec, caller: Caller, context: Context, **fields: str) -> None:
@@ -300,9 +315,9 @@ def _with_metrics(counts: MethodCounts, handle: Serve) -> Serve:
             response = await respond
         except BaseException:
             # Only an aborted call has a StatusCode. Otherwise the client has cancelled the call.
-            counts.end(getattr(context.code(), "name", "CANCELLED"), started_s)
+            counts.end(getattr(context.code(), "name", "CANCELLED"), started_s, _user.get())
             raise
-        counts.end("OK", started_s)
+        counts.end("OK", started_s, _user.get())
         return response
 
     return handle_with_metrics

@@ -2,12 +2,13 @@
 
 import json
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from statehouse.cli.cluster import show_status
 from statehouse.cli.settings import Settings
 from statehouse.errors import MembershipError, UnavailableError
-from statehouse.models.cluster import AddProgress
+from statehouse.models.cluster import AddProgress, ClientLoad
 from statehouse.testing import Server
 
 from tests.helpers.statuses import MEMBERS, member, node_status, survey
@@ -190,6 +191,65 @@ def test_can_stop_needs_a_quorum_whose_members_are_all_connected(ctl, cut_links)
     assert "n2, n4, n5 keep the quorum" in ctl("cluster", "can-stop", "n1").out
     cut_links((2, 3), (4, 5), size=5)
     assert "only 2 would remain" in ctl("cluster", "can-stop", "n1").err
+
+
+@pytest.fixture
+def n2_reports(client, monkeypatch):
+    """Make the commands see three nodes. n2's statuses have these changes; the last one stays."""
+
+    def n2_reports(*changes):
+        remaining = list(changes)
+
+        def status(_, address="host:1"):
+            if address != "host:2":
+                return node_status(member(3 if address == "host:3" else 1))
+            return node_status(member(2), **(remaining.pop(0) if remaining[1:] else remaining[0]))
+
+        monkeypatch.setattr(type(client.cluster), "status", status)
+        monkeypatch.setattr(type(client.cluster), "commit_no_op", lambda _: 9)
+        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_POLL_S", 0)
+
+    return n2_reports
+
+
+def refusing(age_s):
+    return {"certificate_fault": "wrong host", "certificate_fault_age_s": age_s}
+
+
+@pytest.mark.parametrize("command", [["status"], ["can-stop", "n2"]])
+def test_refused_certificate_files_fail_unless_a_renewal_completes(ctl, n2_reports, command):
+    n2_reports(refusing(0), refusing(9), {})
+    result = ctl("cluster", *command)
+    assert (result.code, result.err) == (0, "")
+    n2_reports(refusing(0), refusing(10))
+    result = ctl("cluster", *command)
+    assert result.code == 1
+    assert "could not start again" in result.err
+    assert "wrong host" in result.err
+
+
+@pytest.mark.parametrize(
+    "fields", [refusing(60), {"certificate_expires_at": datetime(2020, 1, 1, tzinfo=UTC)}]
+)
+def test_can_stop_refuses_only_the_node_that_could_not_start_again(ctl, n2_reports, fields):
+    n2_reports(fields)
+    assert [ctl("cluster", "can-stop", name).code for name in ("n2", "n3")] == [1, 0]
+
+
+def test_load_is_summed_busiest_first_and_names_a_missing_member(
+    ctl, client, n2_reports, monkeypatch
+):
+    def load(_, address):
+        if address == "host:3":
+            raise UnavailableError("timed out")
+        own = ClientLoad(f"only-{address}", 5, 0)
+        return [own, ClientLoad("everywhere", 3, 1)]
+
+    n2_reports({})
+    monkeypatch.setattr(type(client.cluster), "load", load)
+    result = ctl("cluster", "status", "--load")
+    assert result.out.splitlines()[1].split() == ["everywhere", "6.00", "2.00"]
+    assert (result.code, result.err) == (1, "the calls to n3 are not included: timed out\n")
 
 
 def test_members(ctl, client):

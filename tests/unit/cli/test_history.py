@@ -29,10 +29,13 @@ def test_history_reverse_with_a_limit(ctl, sample_data):
     assert [json.loads(line)["version"] for line in lines] == [2]
 
 
-def test_history_of_an_unknown_key_fails(ctl):
+def test_history_of_an_unknown_key_fails(ctl, client):
     result = ctl("history", "a", "missing")
     assert (result.code, result.out) == (1, "")
-    assert result.err == "Key not found: agent 'a' never had 'missing'\n"
+    assert (
+        result.err
+        == f"Key not found: agent 'a' in namespace {client.namespace!r} never had 'missing'\n"
+    )
 
 
 def test_blame_shows_the_commit_of_each_key_and_field(ctl, ts, sample_data):

@@ -49,3 +49,43 @@ def test_every_command_accepts_each_connection_option_once(name):
     for leaf in getattr(command, "commands", {name: command}).values():
         options = [option for parameter in leaf.params for option in parameter.opts]
         assert [options.count(flag) for flag in ("--url", "--credentials", "--timeout")] == [1] * 3
+
+
+@pytest.mark.parametrize("is_created", [False, True])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "backup night.backup",
+        "verify",
+        "forget user_id=ada --yes --reason request",
+        "erasures log",
+        "get a k",
+        "dump a",
+        "delete a k",
+        "retention list",
+        "cluster status",
+    ],
+)
+def test_a_directory_without_a_database_is_refused(ctl, tmp_path, monkeypatch, command, is_created):
+    monkeypatch.chdir(tmp_path)
+    directory = tmp_path.resolve() / "agent-data"
+    if is_created:
+        directory.mkdir()
+    result = ctl("--url", "./agent-data", *command.split())
+    assert (result.code, f"there is no database in {directory};" in result.err) == (1, True)
+    assert list(tmp_path.resolve().rglob("*")) == ([directory] if is_created else [])
+
+
+@pytest.mark.parametrize("command", ["put a k 1", "create a k 1", "append a k 1", "increment a k"])
+def test_a_command_that_adds_data_creates_the_database(ctl, tmp_path, command):
+    url = tmp_path / "agent-data"
+    assert ctl("--url", url, *command.split()).code == 0
+    assert ctl("--url", url, "agents").lines == ["a"]
+
+
+def test_load_creates_the_database(ctl, client, tmp_path):
+    client.put("a", "k", 1)
+    url, dump = tmp_path / "agent-data", ctl("dump", "a").out
+    assert ctl("--url", url, "load", "a", "-", stdin=dump).code == 0
+    assert ctl("--url", url, "agents").lines == ["a"]
+    assert ctl("--url", url, "cluster", "status", "--load").code == 0

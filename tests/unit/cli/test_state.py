@@ -50,10 +50,13 @@ def test_get_truncates_to_preview_bytes(ctl):
     assert ctl("get", "a", "k", "--preview-bytes", 3).out.endswith('"xx... (1000 bytes)\n')
 
 
-def test_get_of_an_unknown_version(ctl, sample_data):
+def test_get_of_an_unknown_version(ctl, client, sample_data):
     result = ctl("get", "a", "k", "--version", 99)
     assert result.code == 1
-    assert result.err == "Version not found: agent 'a' has no version 99 of 'k'\n"
+    assert (
+        result.err == f"Version not found: agent 'a' in namespace {client.namespace!r}"
+        " has no version 99 of 'k'\n"
+    )
 
 
 def test_get_pretty_is_one_line(ctl, client, sample_data):
@@ -61,11 +64,13 @@ def test_get_pretty_is_one_line(ctl, client, sample_data):
     assert ctl("get", "a", "other/key", "--pretty").out == f'{timestamp}  other/key  "text"\n'
 
 
-def test_get_of_a_deleted_key_names_the_commit(ctl, ts, sample_data):
+def test_get_of_a_deleted_key_names_the_commit(ctl, client, ts, sample_data):
     result = ctl("get", "a", "k")
     assert (result.code, result.out) == (1, "")
     assert (
-        result.err == f"Key not found: 'k' of agent 'a' was deleted by commit {ts(3)} (version 3)\n"
+        result.err
+        == f"Key not found: 'k' of agent 'a' in namespace {client.namespace!r} was deleted"
+        f" by commit {ts(3)} (version 3)\n"
     )
 
 
@@ -206,3 +211,19 @@ def test_rollback_requires_a_point_and_reports_no_differences(ctl, ts):
     assert "--at" in ctl("rollback", "a").err
     assert ctl("rollback", "a", "--at", ts(1)).out == "No differences; nothing was written.\n"
     assert ctl("rollback", "a", "--at", 0).out == f"rolled back agent a: commit {ts(2)}\n"
+
+
+@pytest.mark.parametrize("command", ["get", "delete", "history", "explain"])
+def test_a_missing_key_is_reported_with_its_namespace(ctl, client, command):
+    client.put("a", "k", 1)
+    result = ctl(command, "a", "missing")
+    assert result.code == 1
+    assert f"Key not found: agent 'a' in namespace {client.namespace!r}" in result.err
+
+
+@pytest.mark.parametrize("number", ["-5", "-12.5"])
+def test_a_negative_value_gets_advice_that_works(ctl, client, number):
+    result = ctl("put", "shop", "delta", number)
+    assert (result.code, "write -- before the number" in result.err) == (2, True)
+    assert ctl("put", "shop", "delta", "--", number).code == 0
+    assert client.get("shop", "delta") == float(number)

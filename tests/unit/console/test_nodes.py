@@ -23,8 +23,8 @@ class Cluster:
         return node_status(peer, **self.changes.get(peer.name, {}))
 
 
-def polled(cluster, times=2):
-    nodes = Nodes(cluster, lambda: datetime(2030, 1, 1, tzinfo=UTC))
+def polled(cluster, times=2, **options):
+    nodes = Nodes(cluster, lambda: datetime(2030, 1, 1, tzinfo=UTC), **options)
     for _ in range(times):
         asyncio.run(nodes.poll())
     return nodes
@@ -40,6 +40,7 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
     cluster = Cluster()
     nodes = polled(cluster)
     cluster.dead |= {"n1", "n2"}
+    cluster.changes["n3"] = {"leader_name": ""}
     asyncio.run(nodes.poll())
     assert (nodes.health, nodes.is_healthy) == ("1 of 3 nodes, no leader: read-only", False)
     assert not nodes.has_quorum
@@ -78,3 +79,22 @@ def test_a_node_that_responds_but_has_no_leader_is_not_healthy():
     cluster = Cluster()
     cluster.changes["n2"] = {"leader_name": ""}
     assert not polled(cluster).is_healthy
+
+
+def test_a_leader_that_only_the_console_cannot_reach_is_not_called_read_only():
+    assert polled(Cluster("n1")).health == "2 of 3 nodes, cannot reach the leader"
+
+
+def test_a_warning_is_shown_in_the_summary():
+    cluster = Cluster()
+    cluster.changes = {peer.name: {"members": MEMBERS[:2]} for peer in MEMBERS}
+    nodes = polled(cluster)
+    assert (nodes.health, nodes.is_healthy) == ("2 of 2 nodes, only two voters", True)
+
+
+def test_an_endpoint_that_waits_to_be_added_is_listed_but_is_no_member():
+    cluster = Cluster()
+    cluster.changes = {peer.name: {"members": MEMBERS[:1]} for peer in MEMBERS}
+    cluster.changes["n2"] = {"lifecycle": "joining", "cluster_id": "", "members": ()}
+    nodes = polled(cluster, endpoints=["host:1", "host:2"])
+    assert nodes.health == "1 of 1 nodes, a node waits to be added"

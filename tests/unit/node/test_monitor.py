@@ -221,4 +221,4 @@ def test_debug_level_logs_each_call_without_its_data(tmp_path, caplog):
     run(scenario)
     (fields,) = [record.fields for record in caplog.records if record.message == "Call completed"]
     assert fields.pop("duration_ms") >= 0
-    assert fields == {"method": "StateService/Get", "code": "OK"}
+    assert fields == {"method": "StateService/Get", "code": "OK", "user": ""}

@@ -103,6 +103,26 @@ def test_commits_reads_and_watches_are_forwarded_but_stale_reads_are_not(tmp_pat
     run(scenario)
 
 
+def test_a_forwarded_call_counts_only_at_the_node_that_the_client_called(tmp_path):
+    async def scenario():
+        async with pair(tmp_path) as (leader, follower):
+            await follower.call("state", "Commit", **COMMIT)
+            await follower.call("state", "Get", **KEY)
+            route(follower, routing.LEADER)
+            stream = open_exchange(follower)
+            calls = [{"id": 1, "commit": COMMIT}, *({"id": id, "get": KEY} for id in range(2, 7))]
+            await stream.write(EXCHANGE.request(calls=calls))
+            await stream.done_writing()
+            assert sum([len(message.replies) async for message in stream]) == 6
+            route(follower, routing.LOCAL)
+            (load,) = (await follower.call("cluster", "GetLoad")).clients
+            assert load.client == "127.0.0.1"
+            assert load.reads_per_s / load.commits_per_s == pytest.approx(6 / 2)
+            assert not (await leader.call("cluster", "GetLoad")).clients
+
+    run(scenario)
+
+
 def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):

@@ -41,6 +41,7 @@ def test_quota_error_of_a_stream_is_delayed_too():
         abort = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=abort, read=AsyncMock(return_value=b""))
         context.time_remaining.return_value = None
+        context.invocation_metadata.return_value = ()
         with pytest.raises(ConnectionAbortedError):
             await handlers.serving(read("Scan", Mock()))(None, context)
         assert overloaded.retry_after_ms == 40
@@ -62,6 +63,7 @@ def test_user_revoked_during_the_read_barrier_does_not_see_the_error_of_the_read
         abort = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=abort, read=AsyncMock(return_value=b""))
         context.time_remaining.return_value = None
+        context.invocation_metadata.return_value = ()
         with pytest.raises(ConnectionAbortedError):
             await handlers.serving(read("Get", respond))(None, context)
         respond.assert_awaited_once()
@@ -91,8 +93,9 @@ def test_expanding_requests_are_processed_one_at_a_time():
         write = handlers.serving(
             MethodSpec(method, respond, None, nothing, large_request=True, expands=True)
         )
-        context = Mock()
+        context = Mock(peer=lambda: "ipv4:127.0.0.1:1")
         context.time_remaining.return_value = None
+        context.invocation_metadata.return_value = ()
         assert await asyncio.gather(*[write(None, context) for _ in range(3)]) == [b""] * 3
 
     asyncio.run(scenario())

@@ -260,6 +260,29 @@ def test_quota_is_the_same_on_every_path_and_counts_rejected_calls(tmp_path, mon
     run(scenario)
 
 
+def test_a_call_is_counted_once_and_logged_for_its_user_on_every_path(tmp_path, caplog):
+    async def scenario():
+        async with users_of_a_node(tmp_path) as users:
+            admin = users["admin"]
+            admin.node.counts.load.count = count = Mock()
+            for path in (over_grpc, over_exchange, over_fast_path, over_v1, over_local_socket):
+                for name in ("Get", "Scan", "Commit"):
+                    count.reset_mock()
+                    caplog.clear()
+                    await path(admin, name, valid(name))
+                    is_local = path is over_local_socket
+                    expected = [("local" if is_local else "admin", name == "Commit")]
+                    if path is over_v1 and name == "Commit":
+                        # As for the quotas, the calls that stage a transaction are reads.
+                        expected = [("admin", False), ("admin", False), *expected]
+                    assert [call.args[:2] for call in count.call_args_list] == expected, path
+                    lines = [line for line in caplog.records if line.message == "Call completed"]
+                    assert {line.fields["user"] for line in lines} == {"" if is_local else "admin"}
+
+    with caplog.at_level("DEBUG", logger="statehouse"):
+        run(scenario)
+
+
 def test_each_method_must_be_declared_exactly_once():
     specs = cluster_methods(Mock())
     assert of_service(CLUSTER_SERVICE, specs) == specs

@@ -30,9 +30,10 @@ PAUSE_S_MAX = 90
 NOT_READS = {
     # Exchange only carries other methods.
     "state": "Commit BeginUpload UploadPart AbortUpload Exchange",
+    # GetLoad returns counters, not stored data.
     # CopyState returns the files of a RocksDB checkpoint, which differ each time.
     "cluster": "Initialize AddMember UpdateMember RemoveMember TransferLeadership CommitNoOp "
-    "RecordBackup RecordErasureExport RecordThreadExpiry CopyState",
+    "RecordBackup RecordErasureExport RecordThreadExpiry CopyState GetLoad",
     "v1": "Health Version BeginTransaction Write Delete Commit Abort",
 }
 COMMON_FIELDS = {"namespace": "ns", "agent_id": "a", "key": "k", "name": "first"}

@@ -13,7 +13,7 @@ from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.rpc import server
 
-from statehouse import Statehouse, UnavailableError
+from statehouse import AsyncStatehouse, Statehouse, StatehouseError, UnavailableError
 from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 
@@ -116,3 +116,31 @@ def test_memory_job_survives_running_out_of_file_descriptors(tmp_path, monkeypat
                 await asyncio.sleep(0.05)
 
     run(scenario)
+
+
+def test_a_node_at_its_connection_limit_says_so_until_clients_leave(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("statehouse_server.rpc.server._CONNECTION_CHECK_INTERVAL_S", 0.02)
+
+    async def until_status_says(node, expected):
+        while (await node.call("cluster", "Status")).near_connection_limit is not expected:
+            await asyncio.sleep(0.02)
+
+    async def scenario():
+        async with serving(tmp_path, connections_max=4) as node:
+            await until_status_says(node, False)
+            options = [("grpc.use_local_subchannel_pool", 1)]
+            channels = [grpc.aio.insecure_channel(node.address, options) for _ in range(3)]
+            for channel in channels:
+                await channel.channel_ready()
+            await until_status_says(node, True)
+            async with AsyncStatehouse(node.address, timeout=1) as refused:
+                with pytest.raises(StatehouseError, match="connection limit"):
+                    await refused.cluster.status()
+            for channel in channels:
+                await channel.close()
+            await until_status_says(node, False)
+
+    run(scenario)
+    lines = [record.fields for record in caplog.records if "connection limit" in record.message]
+    expected = {"connections": 4, "limit": 4, "top_host": "127.0.0.1", "top_host_connections": 4}
+    assert expected in lines

@@ -1,6 +1,7 @@
 """The list of a cluster's problems, and its agreement with the alert rules in deploy/."""
 
 import re
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from statehouse._wire.decode import status_of
 from statehouse_proto.v2.cluster_pb2 import ROLE_LEADER, StatusResponse
 
 from statehouse import _problems
-from tests.helpers.statuses import GIB, MEMBERS, member, survey
+from tests.helpers.statuses import GIB, MEMBERS, member, node_status, survey
 
 ROOT = Path(__file__).resolve().parents[3]
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -42,6 +43,21 @@ SHOWN_BY_STATUS = {
         "floor(statehouse_voters / 2)) < 2",
         problems_of(n1={"members": WITHOUT_N3}),
         problems_of(n1={"members": (*WITHOUT_N3, member(4), member(5))}),
+    ),
+    "StatehouseTwoVoters": (
+        "(statehouse_voters) == 2\n",
+        problems_of(n1={"members": (*MEMBERS[:2], member(3, voter=False))}),
+        problems_of(n1={"members": MEMBERS[:1]}),
+    ),
+    "StatehouseConnectionLimit": (
+        "statehouse_near_connection_limit == 1",
+        problems_of(n2={"near_connection_limit": True}),
+        problems_of(),
+    ),
+    "StatehouseCertificateRefused": (
+        "statehouse_certificate_refused == 1",
+        problems_of(n2={"certificate_fault": "wrong host", "certificate_fault_age_s": 10.0}),
+        problems_of(n2={"certificate_fault": "wrong key", "certificate_fault_age_s": 9.0}),
     ),
     "StatehouseMemberDown": (
         "(statehouse_peer_connected) == 0",
@@ -170,3 +186,26 @@ def test_removed_nodes_lead_to_the_sole_member_and_do_not_make_it_isolated():
         f"{name} was removed from its cluster: connect to n1 at host:1 instead"
         for name in ("n2", "n3")
     ]
+
+
+def test_two_voters_are_only_a_warning():
+    (problem,) = problems_of(all_nodes={"members": MEMBERS[:2]})
+    assert (problem.severity, "cluster add" in problem.message) == ("warning", True)
+
+
+@pytest.mark.parametrize(
+    ("number", "fields", "expected"),
+    [
+        (4, {"lifecycle": "joining", "cluster_id": ""}, [("warning", True)]),
+        (4, {"lifecycle": "joining"}, [("warning", True)]),
+        (4, {"lifecycle": "removed"}, []),
+        (4, {"lifecycle": "joining", "cluster_id": "c-2"}, [("error", False)]),
+        (4, {"cluster_id": "c-2"}, [("error", False)]),
+        (3, {"lifecycle": "joining", "cluster_id": ""}, []),
+        (3, {}, []),
+    ],
+)
+def test_only_an_endpoint_that_can_be_added_gets_that_advice(number, fields, expected):
+    with_other = replace(survey(), others=[node_status(member(number), **fields)])
+    problems = find_problems(with_other, now_s=0)
+    assert [(each.severity, "cluster add" in each.message) for each in problems] == expected

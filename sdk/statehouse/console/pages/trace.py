@@ -25,6 +25,7 @@ from statehouse.models.events import ErasureChange
 from statehouse.provenance import Change, Copy, Question, Trace
 from statehouse.provenance._verdicts.matching import SENTENCES_MAX
 from statehouse.provenance._walk.ranking import shares_subject
+from statehouse.provenance.model import NOES_TO_STOP
 
 WAIT_S: Final = 1.0
 """How long a page waits for the result before it shows the progress instead."""
@@ -70,6 +71,7 @@ async def show(context: RequestContext) -> Response:
     new_judge = context.console.new_judge
     return context.page(
         "trace.html",
+        NOES_TO_STOP=NOES_TO_STOP,
         SCOPE=provenance.SCOPE,
         SENTENCES_MAX=SENTENCES_MAX,
         columns=diagram.columns_of(trace) if trace else [],
@@ -84,6 +86,7 @@ async def show(context: RequestContext) -> Response:
         misread=_misread_memories(trace) if trace else [],
         model_notice=new_judge().notice if new_judge else "",
         model_summary=investigation.judge.summary() if investigation.judge else "",
+        noes_in_a_row=investigation.noes_in_a_row,
         questions=_questions(trace, first_id=context.text("first")) if trace else [],
         remaining=investigation.remaining,
         repaired=_repaired(investigation),

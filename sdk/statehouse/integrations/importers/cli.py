@@ -15,8 +15,9 @@ from typing import Any, Final, NoReturn
 import click
 
 from statehouse import StatehouseError, integrations
-from statehouse._shared.command_line import Command
+from statehouse._shared.command_line import Command, require_database
 from statehouse._shared.extras import MissingDependencyError, requires_extra
+from statehouse.config import directory_of
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.database import open_postgres, open_sqlite, open_writable
 from statehouse.integrations._base.migration import Counts, Migration, RefusedError
@@ -29,6 +30,7 @@ _SQLALCHEMY_DRIVER: Final = re.compile(r"^(\w+)\+\w+(?=://)")
 
 _url_option = click.option(
     "--url",
+    envvar="STATEHOUSE_URL",
     metavar="HOST:PORT[,...]|DIR",
     help="Statehouse's endpoints, or a data directory such as ./agent-data. Defaults to"
     " STATEHOUSE_URL. Set the namespace with STATEHOUSE_NAMESPACE.",
@@ -128,6 +130,7 @@ def export(target: str, url: str | None, serde: str | None, replace: bool) -> No
             from statehouse.integrations.langgraph._transfer.exporter import procedure
 
         serializer = _load_serializer(serde) if serde else None
+        require_database(directory_of(url))
         with closing(Clients(url)) as clients, open_writable(_location(target)) as database:
             migration = Migration(database, with_progress, partial(_show, "exported"), _note, url)
             clients.run(procedure.export, migration, serializer, replace)

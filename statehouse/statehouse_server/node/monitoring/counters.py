@@ -10,6 +10,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.access import Quota
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
+from statehouse_server.node.monitoring.load import Load
 
 COMMITTED: Final = "committed"
 _EXPIRY_NAMESPACES_MAX: Final = 1000
@@ -67,24 +68,26 @@ class MethodCounts:
         self.codes = {"OK": 0, "INTERNAL": 0}
         self.durations = Histogram()
 
-    def end(self, code: str, started_s: float) -> None:
+    def end(self, code: str, started_s: float, user: str) -> None:
         """Record a completed call, given its monotonic start time."""
         self.codes[code] = self.codes.get(code, 0) + 1
         self.durations.observe(time.monotonic() - started_s)
         if _log.is_debug_enabled:
-            self._log_call(code, started_s)
+            self._log_call(code, started_s, user)
 
-    def end_all(self, all_started_s: Sequence[float]) -> None:
+    def end_all(self, all_started_s: Sequence[float], user: str) -> None:
         """Record a batch of successful calls, given their monotonic start times."""
         self.codes["OK"] += len(all_started_s)
         self.durations.observe_since(all_started_s)
         if _log.is_debug_enabled:
             for started_s in all_started_s:
-                self._log_call("OK", started_s)
+                self._log_call("OK", started_s, user)
 
-    def _log_call(self, code: str, started_s: float) -> None:
+    def _log_call(self, code: str, started_s: float, user: str) -> None:
         duration_ms = round(1000 * (time.monotonic() - started_s), 3)
-        _log.debug("Call completed", method=self.method, code=code, duration_ms=duration_ms)
+        _log.debug(
+            "Call completed", method=self.method, code=code, duration_ms=duration_ms, user=user
+        )
 
 
 class Counts:
@@ -103,6 +106,8 @@ class Counts:
         """By service and name, such as StateService/Get."""
         self.quota_rejections = dict.fromkeys((*Quota.__struct_fields__, *_USER_LIMITS), 0)
         """By the name of the quota or user limit."""
+        self.load = Load()
+        self.near_connection_limit = False
         self.fast_path_connections = 0
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None

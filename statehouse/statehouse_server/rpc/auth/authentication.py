@@ -9,6 +9,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from statehouse._shared.node_messages import NOT_ADDED
 from statehouse_cluster.interfaces import UNINITIALIZED
 
 from statehouse_server.core import access
@@ -189,6 +190,8 @@ class AccessController:
                     f"this node {UNINITIALIZED}. `cluster init` needs admin.toml, and the matching "
                     "file first-admin in the node's certificate directory",
                 )
+            if self.backend.phase is Phase.JOINING and not self.backend.status().cluster_id:
+                raise RequestError(Reason.NOT_READY, f"this node {NOT_ADDED}; use another node")
             await self._catch_up()
         # Under BOTH, no user appears without an admin's action, so the token is simply invalid.
         if not self.rules().exist and self._clients == TOKENS:

@@ -7,16 +7,29 @@ import os
 import resource
 import socket
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final
-from urllib.parse import quote
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote
 
 from statehouse_platform import tcp
 from statehouse_platform.process import open_descriptors
 
 _RESERVED_DESCRIPTORS_MIN: Final = 64
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
+_NEAR_LIMIT: Final = 0.9
+"""Clients come and go, so a node that keeps refusing them is often just below its limit."""
+
+
+class Crowding(NamedTuple):
+    """The connections of a node that is at or near its limit."""
+
+    connections: int
+    limit: int
+    top_host: str
+    """The host that holds the most."""
+    top_host_connections: int
 
 
 def received_bytes(port: int) -> dict[str, int]:
@@ -33,6 +46,25 @@ def received_bytes(port: int) -> dict[str, int]:
     return received
 
 
+def crowding(port: int, connections_max: int) -> Crowding | None:
+    """Describe the clients of `port` if they are near the limit. Only then does it take long.
+
+    The limit is `connections_max`, or less if `disconnect_surplus` would act before that.
+    """
+    descriptors = open_descriptors()
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    usable = sys.maxsize if files_max == resource.RLIM_INFINITY else _first_reserved(files_max)
+    if len(descriptors) < _NEAR_LIMIT * min(connections_max, usable):
+        return None
+    hosts = Counter(host_of(client) for client, _ in _connections(port, descriptors))
+    connections = hosts.total()
+    other_files = len(descriptors) - connections
+    limit = min(connections_max, usable - other_files)
+    if not hosts or connections < _NEAR_LIMIT * limit:
+        return None
+    return Crowding(connections, limit, *hosts.most_common(1)[0])
+
+
 def disconnect(port: int, client: str) -> None:
     """Close the connection of a client of `port`, which cancels all of its calls."""
     for name, connection in _connections(port, open_descriptors()):
@@ -47,7 +79,7 @@ def disconnect_surplus(port: int) -> int:
     keeps them free, but it accounts neither for other open files nor for a lowered limit.
     """
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    first_reserved = files_max - max(_RESERVED_DESCRIPTORS_MIN, files_max // 8)
+    first_reserved = _first_reserved(files_max)
     if files_max == resource.RLIM_INFINITY or _next_descriptor(files_max) < first_reserved:
         return 0
     count = 0
@@ -64,6 +96,16 @@ def name_of(host: str, port: int, _flow: int = 0, scope: int = 0) -> str:
         return f"ipv4:{host.removeprefix('::ffff:')}:{port}"
     zone = f"%{scope}" if scope else ""
     return f"ipv6:{quote(f'[{host}{zone}]', safe=':')}:{port}"
+
+
+def host_of(client: str) -> str:
+    """The host in a peer name such as `ipv4:10.0.0.7:4711`. For `local:3`, it is `local`."""
+    address = client.rpartition(":")[0].removeprefix("fast:")
+    return unquote(address.removeprefix("ipv4:").removeprefix("ipv6:")).strip("[]")
+
+
+def _first_reserved(files_max: int) -> int:
+    return files_max - max(_RESERVED_DESCRIPTORS_MIN, files_max // 8)
 
 
 def _connections(port: int, descriptors: Iterable[int]) -> Iterator[tuple[str, socket.socket]]:

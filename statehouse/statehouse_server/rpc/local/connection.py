@@ -85,6 +85,9 @@ class _Call:
     def code(self) -> grpc.StatusCode | None:
         return self._code
 
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
     def time_remaining(self) -> None:
         return None
 

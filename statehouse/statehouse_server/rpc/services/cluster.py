@@ -1,5 +1,6 @@
 """Implements statehouse.v2.ClusterService: status and membership."""
 
+import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
@@ -32,6 +33,12 @@ class ClusterService:
         response.problem = self._backend.health_problem()
         if self._fast_path is not None:
             response.fast_path.CopyFrom(self._fast_path)
+        return response
+
+    async def get_load(self, request: cluster_pb2.GetLoadRequest) -> cluster_pb2.GetLoadResponse:
+        response = cluster_pb2.GetLoadResponse()
+        for client, (reads, commits) in self._backend.counts.load.rates(time.monotonic()).items():
+            response.clients.add(client=client, reads_per_s=reads, commits_per_s=commits)
         return response
 
     async def initialize(

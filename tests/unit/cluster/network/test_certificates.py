@@ -181,3 +181,22 @@ def test_warns_30_7_and_1_days_before_expiry(
         "expires in 1 day",
         "has expired",
     ]
+
+
+def test_refused_files_are_reported_with_their_age_until_they_are_repaired(
+    ca: CertificateAuthority, advance_clock: Callable[[], None]
+) -> None:
+    directory = ca.store("n1", ca.make("node/n1"))
+    node = NodeCertificates(directory, "n1", [], print, print)
+    (directory / "node.key").chmod(0o644)
+    advance_clock()
+    assert "chmod 600" in node.info().fault
+    ca.store("n1", ca.make("node/n2"))
+    (directory / "node.key").chmod(0o600)
+    advance_clock()
+    info = node.info()
+    assert "but this node is n1" in info.fault
+    assert info.fault_age_s >= 1.5
+    ca.store("n1", ca.make("node/n1"))
+    advance_clock()
+    assert (node.info().fault, node.info().fault_age_s) == ("", 0)
