@@ -77,7 +77,7 @@ def test_macos_directory_is_written_and_reopened(python):
     [
         ("-m", "statehouse_server", "--help"),
         ("-c", "from statehouse.testing import Server; Server().start()"),
-        ("-m", "statehouse.cli", "--url", "./data", "get", "a", "k"),
+        ("-m", "statehouse.cli", "--url", "./data", "put", "a", "k", "1"),
     ],
     ids=["statehoused", "Server", "embedded"],
 )
