@@ -238,7 +238,10 @@ class Channels:
         try:
             status = await call(b"", timeout=_CONNECT_TIMEOUT_S, metadata=self._own_credentials())
         except grpc.aio.AioRpcError as error:
-            return f"{error.code().name} {(error.details() or '')[-120:]}"
+            details = error.details() or ""
+            # That is all that gRPC says when the member refuses a connection beyond its limit.
+            hint = "; is it at its connection limit?" if "Socket closed" in details else ""
+            return f"{error.code().name} {details[-120:]}{hint}"
         return "" if status.node_uuid == member.member.uuid else "another node responds there"
 
     async def close(self) -> None:

@@ -123,6 +123,21 @@ def test_a_forwarded_call_counts_only_at_the_node_that_the_client_called(tmp_pat
     run(scenario)
 
 
+def test_a_follower_suggests_the_connection_limit_if_the_leader_refuses_it(tmp_path):
+    async def scenario():
+        async with (
+            serving(tmp_path / "leader", connections_max=1) as leader,
+            serving(tmp_path / "follower") as follower,
+        ):
+            await leader.call("cluster", "Status")
+            follow(follower, leader.address)
+            follower.metadata = ()
+            error = await follower.expect_error("state", "Commit", **COMMIT)
+            assert "is it at its connection limit?); nothing was sent" in error.text
+
+    run(scenario)
+
+
 def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
