@@ -2,12 +2,17 @@
 
 import shutil
 import signal
+import ssl
+from contextlib import closing
+from urllib.parse import urlencode
 
 import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
 
 from tests.helpers import members
+from tests.helpers.console import running_console
+from tests.helpers.gateway import Gateway
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -37,6 +42,21 @@ def problems_of(secure, user="on-call"):
     return result.exit_code, sorted(line.rpartition("#")[2].rstrip(")") for line in lines)
 
 
+def wait_until_the_console_shows(secure, text):
+    """Log in to a console, and keep a page open until its list of problems has the text."""
+    certs, url = secure.directory / "certs", ",".join(node.client_address for node in secure.nodes)
+    options = "--tls-cert", f"{certs}/n1/node.crt", "--tls-key", f"{certs}/n1/node.key"
+    form = urlencode({"token": secure.credentials("on-call")["token"]}).encode()
+    with running_console(url, *options, credentials=str(certs / "admin.toml")) as address:
+        tls = ssl.create_default_context(cadata=secure.credentials()["ca"])
+        console = Gateway(address.removesuffix("/"), tls=tls)
+        login = console.request("/login", form, origin=console.url)
+        cookie = login.headers["set-cookie"].split(";")[0]
+        with closing(console.connect()) as events:
+            events.request("GET", "/events", headers={"cookie": cookie})
+            eventually(lambda: text in console.request("/cluster", cookie=cookie).body.decode())
+
+
 def test_a_replacement_is_reported_until_it_is_finished(secure):
     node = secure.nodes[2]
     with secure.client() as admin:
@@ -51,6 +71,7 @@ def test_a_replacement_is_reported_until_it_is_finished(secure):
         for user in ("admin", "on-call"):
             expected = 0, ["node-problems", "statehousetwovoters"]
             eventually(lambda user=user, expected=expected: problems_of(secure, user) == expected)
+        wait_until_the_console_shows(secure, f"{node.client_address} is not a member")
         members.add(admin, node.peer_address)
     eventually(lambda: problems_of(secure) == (0, []))
 

@@ -53,14 +53,16 @@ class _Login:
 
     async def watch(self) -> None:
         """Keep checking the token during a long request, and end its streams once it is invalid."""
+        await asyncio.sleep(nodes.POLL_INTERVAL_S)
         while True:
-            await asyncio.sleep(nodes.POLL_INTERVAL_S)
             try:
                 await self.check(nodes.POLL_INTERVAL_S / 2)
             except NotAuthenticatedError:
                 self.console.end_streams()
             except StatehouseError:
                 pass  # No node responds, so none sends data either.
+            pause = asyncio.sleep(nodes.POLL_INTERVAL_S)
+            await asyncio.gather(pause, self.console.nodes.poll_others())
 
     async def _poll(self, age_max_s: float) -> None:
         if time.monotonic() < self._polled_s + age_max_s:

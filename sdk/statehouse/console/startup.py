@@ -29,15 +29,19 @@ def open_with_logins(
     address: Address,
     limited: Callable[[ASGIApp], ASGIApp],
     *,
+    endpoints: Sequence[str],
     read_only: bool,
     trace_url: str,
     new_judge: NewJudge | None,
 ) -> OpenConsole:
     """Build a console that has no credentials of its own. `limited` adds each user's limits."""
+    new_console = partial(
+        _console, endpoints=endpoints, read_only=read_only, trace_url=trace_url, new_judge=new_judge
+    )
     logins = LoginMiddleware(
         limited(pages(lambda request: request.state.console)),
         lend_client,
-        partial(_console, read_only=read_only, trace_url=trace_url, new_judge=new_judge),
+        new_console,
         is_https=address.is_https,
     )
     return OpenConsole(protected(logins, address), logins.end_streams)
@@ -88,7 +92,7 @@ def _now() -> datetime:
 def _console(
     client: AsyncStatehouse,
     *,
-    endpoints: Sequence[str] = (),
+    endpoints: Sequence[str],
     is_embedded: bool = False,
     actor: str = "",
     read_only: bool,

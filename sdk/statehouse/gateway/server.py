@@ -277,6 +277,7 @@ async def _add_console(
             logins,
             address,
             limited,
+            endpoints=database.endpoints,
             read_only=settings.read_only,
             trace_url=settings.trace_url,
             new_judge=settings.new_judge,

@@ -252,6 +252,13 @@ def test_load_is_summed_busiest_first_and_names_a_missing_member(
     assert (result.code, result.err) == (1, "the calls to n3 are not included: timed out\n")
 
 
+def test_load_is_not_called_zero_by_a_node_that_is_no_member(ctl, client, monkeypatch):
+    joining = node_status(member(3), lifecycle="joining", members=())
+    monkeypatch.setattr(type(client.cluster), "status", lambda _: joining)
+    result = ctl("cluster", "status", "--load")
+    assert (result.code, "n3 is not a member of a cluster" in result.err) == (1, True)
+
+
 def test_members(ctl, client):
     (node,) = client.cluster.status().members
     header, row = (line.split() for line in ctl("cluster", "members").lines)

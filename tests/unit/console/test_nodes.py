@@ -97,4 +97,7 @@ def test_an_endpoint_that_waits_to_be_added_is_listed_but_is_no_member():
     cluster.changes = {peer.name: {"members": MEMBERS[:1]} for peer in MEMBERS}
     cluster.changes["n2"] = {"lifecycle": "joining", "cluster_id": "", "members": ()}
     nodes = polled(cluster, endpoints=["host:1", "host:2"])
+    assert nodes.problems == []  # Pages wait for `poll`, so it asks only members.
+    asyncio.run(nodes.poll_others())
+    asyncio.run(nodes.poll())
     assert nodes.health == "1 of 1 nodes, a node waits to be added"
