@@ -139,6 +139,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations: {summary: "Retention in a has not finished a pass for two days: history is kept longer than its rules say.", runbook: "docs/runbook.md#statehouseretentionbehind"}
+  - name: history stays for too long
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_blocking_cursors{job="a",instance="n1"}', values: '2x120'}
+      - {series: 'statehouse_blocking_cursors{job="b",instance="n1"}', values: '0x120'}
+      - {series: 'statehouse_purge_overdue_seconds{job="a",instance="n1"}', values: '60+60x120'}
+      # A node that was off purges soon after its start.
+      - {series: 'statehouse_purge_overdue_seconds{job="a",instance="n2"}', values: '86400+60x20 0x100'}
+    alert_rule_test:
+      - eval_time: 90m
+        alertname: StatehouseCursorBlocksRetention
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "A cursor in a keeps history for longer than its retention rule says: see statehousectl cursor list.", runbook: "docs/runbook.md#statehousecursorblocksretention"}
+      - eval_time: 90m
+        alertname: StatehousePurgeOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: n1}
+            exp_annotations: {summary: "Trimmed history is still in the files of n1 after its deadline: its log says why.", runbook: "docs/runbook.md#statehousepurgeoverdue"}
   - name: no leader
     interval: 15s
     input_series:

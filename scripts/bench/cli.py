@@ -43,6 +43,7 @@ SECTIONS: Final = {
     "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
     "scan": "a text search of 1,000 threads, compared with PostgreSQL's ILIKE",
     "expiry": "the time to erase idle threads, and the disk space that deleted ones leave",
+    "purge": "what purging trimmed history from 1 GB costs, and the commit latency meanwhile",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",
     "rewording": "the same on a bot that rewords, with each judge; downloads that model too",
     "real_model": "the same on a small corpus that a real model wrote; needs no model",
@@ -70,6 +71,7 @@ OPTIONAL: Final = (
     "real_model",
     "chat_history",
     "importing",
+    "purge",
     "age",
     "deep_agent",
 )

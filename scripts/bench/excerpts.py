@@ -17,6 +17,7 @@ FIGURES: Final = {
     "chat_history": ".*",
     "importing": ".*",
     "age": ".*",
+    "purge": ".*",
     "forget": ".*, (node CPU|bytes written): .*",
     "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",

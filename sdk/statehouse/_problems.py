@@ -37,6 +37,8 @@ _NOT_CONFIRMED: Final = "docs/runbook.md#statehousehistorynotconfirmed"
 _CORRUPT: Final = "docs/runbook.md#statehousedatacorrupt"
 _EXPIRY_STOPPED: Final = "docs/runbook.md#statehouseexpirystopped"
 _RETENTION_BEHIND: Final = "docs/runbook.md#statehouseretentionbehind"
+_BLOCKING_CURSOR: Final = "docs/runbook.md#statehousecursorblocksretention"
+_PURGE_OVERDUE: Final = "docs/runbook.md#statehousepurgeoverdue"
 _CERTIFICATE: Final = "docs/runbook.md#statehousecertificateexpiring"
 _CERTIFICATE_REFUSED: Final = "docs/runbook.md#statehousecertificaterefused"
 _CONNECTION_LIMIT: Final = "docs/runbook.md#statehouseconnectionlimit"
@@ -201,6 +203,12 @@ def _storage_problems(name: str, node: NodeStatus) -> Iterator[Problem]:
             "`statehousectl verify`"
         )
         yield Problem("error", name, f"history of {name} unconfirmed", message, _NOT_CONFIRMED)
+    if node.purge_overdue_s:
+        message = (
+            f"history that retention trimmed over {node.purge_deadline_days} day(s) ago is still "
+            f"in the files of {name}: its log says what the purge is waiting for"
+        )
+        yield Problem("warning", name, f"purge overdue on {name}", message, _PURGE_OVERDUE)
 
 
 def _service_problems(name: str, node: NodeStatus, survey: Survey) -> Iterator[Problem]:
@@ -356,6 +364,13 @@ def _reported_by_leader(leader: NodeStatus, survey: Survey) -> Iterator[Problem]
             "longer than its rules say"
         )
         yield Problem("warning", "", "retention is behind", message, _RETENTION_BEHIND)
+    if leader.blocking_cursors:
+        # Every user may read a status, so it has no names of namespaces or cursors.
+        message = (
+            f"{leader.blocking_cursors} cursor(s) keep history for longer than its retention rule "
+            "says: `statehousectl cursor list` shows those of a namespace, and the leader's log all"
+        )
+        yield Problem("warning", "", "a cursor blocks retention", message, _BLOCKING_CURSOR)
     for member in leader.members:
         summary = f"{member.name} is lagging"
         if member.problem:

@@ -85,7 +85,9 @@ NOT_MEASURED = {
     *("run", "SlowCallbackLog.run", "Scrubber.avoid_leading"),  # `run` is the watchdog.
     # These work on files, in other threads.
     *("cluster.CopyState", "Scrubber.run", "SpaceReclaimer.run", "merge_small_files"),
-    "ErasureWorker.clear_disk",
+    *("ErasureWorker.clear_disk", "PurgeWorker.run"),
+    # It reads one row for each cursor that blocks retention, in another thread.
+    "BlockingCursors.run",
     # It carries the calls of other methods.
     "state.Exchange",
     # Only events have these. The expiry worker and `change.update_attributes` cause them.

@@ -6,6 +6,7 @@ and its consensus. Everything runs on one event loop, which `run` starts with a 
 
 import asyncio
 import sys
+import threading
 import time
 from contextlib import asynccontextmanager
 from unittest.mock import patch
@@ -195,6 +196,16 @@ def _now_us():
     return time.time_ns() // 1000
 
 
+def _stop_purging(node):
+    """A real node's purge ends with its process. Here it would keep the database open."""
+    for task in node._work:
+        if task.get_coro().__qualname__ in ("PurgeWorker.run", "BlockingCursors.run"):
+            task.cancel()
+    for thread in threading.enumerate():
+        if thread.name in ("purge", "cursors"):
+            thread.join()
+
+
 @asynccontextmanager
 async def serving(directory, now_us=_now_us, certificates=None, port=0, connections_max=None):
     """Yield a node that leads a single-node cluster. With certificates, it requires mutual TLS."""
@@ -221,6 +232,7 @@ async def serving(directory, now_us=_now_us, certificates=None, port=0, connecti
     finally:
         await served.channel.close()
         await server.stop(0)
+        _stop_purging(node)
         files.close()
     assert not faults
 

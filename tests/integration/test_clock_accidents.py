@@ -242,6 +242,33 @@ def test_a_host_that_only_naps_trims_what_is_old_enough(on_site):
     on_site(scenario)
 
 
+def test_quick_wrong_steps_on_a_host_that_naps_are_believed_for_a_week_in_total(on_site):
+    async def scenario(site):
+        await site.wait(22 * DAY)
+        await _nap_for_two_hours(site)
+        for take_step in [step(Site.advance_all, DAY), WRITE, step(Site.wait, 3)] * 12:
+            await take_step(site)
+            await site.delete_by_age()
+        assert await site.survivors() == ALL
+        fault = (await site.client.cluster.status()).expiry_fault
+        assert "a rule of a week or less does not protect" in fault
+
+    on_site(scenario)
+
+
+def test_a_host_that_is_awake_for_a_quarter_of_an_hour_a_day_trims(on_site):
+    day = [step(Site.advance_all, DAY - 15 * MINUTE), WRITE, step(Site.wait, 15 * MINUTE)]
+
+    async def scenario(site):
+        await site.wait(20 * DAY)
+        for take_step in day * 13:
+            await take_step(site)
+            await site.delete_by_age()
+        assert "history" not in await site.survivors()
+
+    on_site(scenario)
+
+
 def test_a_nap_does_not_use_up_the_hour_of_a_wrong_step(on_site):
     async def scenario(site):
         await site.wait(27 * DAY)

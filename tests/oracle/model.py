@@ -362,7 +362,14 @@ class Model:
         keys = {version.name[2] for version in self.agent(namespace, system_records.CURSORS, last)}
         records = self._live(namespace, system_records.CURSORS, keys, last, last)
         return [
-            CursorRow(record.key, *json.loads(record.value), record.version, record.commit_ts, True)
+            CursorRow(
+                record.key,
+                *json.loads(record.value),
+                record.version,
+                record.commit_ts,
+                True,
+                record.committed_at_us,
+            )
             for record in records
         ]
 

@@ -228,6 +228,8 @@ _OPTIONAL_STATUS_FIELDS: Final = (
     "stalled_s",
     "history_confirmed_age_s",
     "retention_pass_age_s",
+    "purge_overdue_s",
+    "blocking_cursors",
 )
 
 
@@ -269,6 +271,11 @@ def _explained_of(message: history_pb2.ExplainedCommit) -> explanation.Explained
     )
 
 
+def _cursor_of(message: history_pb2.Cursor) -> history.Cursor:
+    set_at_time = datetime_of_us(message.set_at_us) if message.set_at_us else None
+    return to_model(history.Cursor, message, set_at_time=set_at_time)
+
+
 def _label_of(message: history_pb2.Label) -> history.Label:
     return to_model(history.Label, message, set_at_time=datetime_of_us(message.set_at_us))
 
@@ -298,7 +305,7 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "AccessRole": lambda message: to_model(auth.Role, message, message.role),
     "AccessUser": lambda message: to_model(auth.User, message, message.user),
     "RevocationChange": partial(to_model, RevocationChange),
-    "Cursor": partial(to_model, history.Cursor),
+    "Cursor": _cursor_of,
     "Event": lambda event: event_of(event, "", ""),
     "EventOperation": operation_of,
     "ExplainedCommit": _explained_of,

@@ -6,8 +6,10 @@ from itertools import islice
 import click
 
 from statehouse._shared.command_line import TEXT_OR_EMPTY
+from statehouse._values.formatting import format_ts
 from statehouse.cli import output
 from statehouse.cli.settings import CommitTs, Settings, command, reason_option, verbose_option
+from statehouse.models.history import Cursor
 
 
 @command()
@@ -72,13 +74,21 @@ def cursor() -> None:
 
 @command(group=cursor, name="list")
 def list_cursors(settings: Settings) -> None:
-    """List the cursors of the namespace, with their positions."""
+    """List the cursors of the namespace, and show which of them block retention."""
     settings.show_table(
-        ("NAME", "POSITION", "AGENT", "PREFIX"),
+        ("NAME", "POSITION", "MOVED", "BLOCKS RETENTION", "AGENT", "PREFIX"),
         settings.client.cursors.list(),
-        lambda cursor: (cursor.name, cursor.position, cursor.agent_id or "(all)", cursor.prefix),
+        _cursor_row,
         empty=f"Namespace {settings.namespace!r} has no cursors.",
     )
+
+
+def _cursor_row(cursor: Cursor) -> tuple[object, ...]:
+    moved = blocks = "unknown"  # Nodes up to 0.14.0 report neither.
+    if cursor.set_at_time:
+        moved = format_ts(cursor.set_at_time)
+        blocks = "yes" if cursor.blocks_retention else "no"
+    return cursor.name, cursor.position, moved, blocks, cursor.agent_id or "(all)", cursor.prefix
 
 
 @command("name", group=cursor)

@@ -64,6 +64,8 @@ class Report(Model):
             this call has erased, or would erase. Their conversations stay.
         warnings: What may come back although the call has succeeded, and what to do, in words. A
             running turn may still record an erased memory that is not named after the customer.
+        trimmed: If retention has trimmed anything, says in words that this was not searched, and
+            when it leaves the nodes' files. Otherwise empty.
     """
 
     problems: tuple[str, ...]
@@ -81,6 +83,7 @@ class Report(Model):
     written_by_others: tuple[str, ...] = ()
     recorded_requests: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    trimmed: str = ""
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -126,6 +129,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         written_by_others=report.written_by_others,
         recorded_requests=report.requests.threads,
         warnings=tuple(report.warnings),
+        trimmed=report.trimmed_summary,
     )
 
 

@@ -198,6 +198,9 @@ class Cursor(Model):
         prefix: The subscribed key prefix.
         version: The version of the cursor's record.
         set_at: The commit that last moved it.
+        set_at_time: The time of that commit. None if the node is of 0.14.0 or older.
+        blocks_retention: Whether retention has found history that is older than a rule's
+            `max_age`, and keeps it because this cursor has not read it.
     """
 
     name: str
@@ -206,6 +209,8 @@ class Cursor(Model):
     prefix: str
     version: int
     set_at: int
+    set_at_time: datetime | None = None
+    blocks_retention: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -153,6 +153,9 @@ class StatusResponse(_message.Message):
     CERTIFICATE_FAULT_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FAULT_AGE_S_FIELD_NUMBER: _builtins.int
     NEAR_CONNECTION_LIMIT_FIELD_NUMBER: _builtins.int
+    PURGE_DEADLINE_DAYS_FIELD_NUMBER: _builtins.int
+    PURGE_OVERDUE_S_FIELD_NUMBER: _builtins.int
+    BLOCKING_CURSORS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -210,6 +213,12 @@ class StatusResponse(_message.Message):
     certificate_fault_age_s: _builtins.float
     near_connection_limit: _builtins.bool
     """Whether its clients hold at least 90 % of the connections that it accepts."""
+    purge_deadline_days: _builtins.int
+    """How long history that retention has trimmed may stay in its files. 0 if it does not purge."""
+    purge_overdue_s: _builtins.float
+    """How long some has stayed beyond that. Unset if it does not purge."""
+    blocking_cursors: _builtins.int
+    """Reported by the leader only: how many cursors keep history beyond a retention rule's age."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -258,11 +267,16 @@ class StatusResponse(_message.Message):
         certificate_fault: _builtins.str = ...,
         certificate_fault_age_s: _builtins.float = ...,
         near_connection_limit: _builtins.bool = ...,
+        purge_deadline_days: _builtins.int = ...,
+        purge_overdue_s: _builtins.float | None = ...,
+        blocking_cursors: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "retention_pass_age_s", b"retention_pass_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors", "_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_purge_overdue_s", b"_purge_overdue_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "blocking_cursors", b"blocking_cursors", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "purge_overdue_s", b"purge_overdue_s", "retention_pass_age_s", b"retention_pass_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_fault", b"certificate_fault", "certificate_fault_age_s", b"certificate_fault_age_s", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "near_connection_limit", b"near_connection_limit", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors", "_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_purge_overdue_s", b"_purge_overdue_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "blocking_cursors", b"blocking_cursors", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_fault", b"certificate_fault", "certificate_fault_age_s", b"certificate_fault_age_s", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "near_connection_limit", b"near_connection_limit", "node_uuid", b"node_uuid", "problem", b"problem", "purge_deadline_days", b"purge_deadline_days", "purge_overdue_s", b"purge_overdue_s", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__blocking_cursors: _TypeAlias = _typing.Literal["blocking_cursors"]  # noqa: Y015
+    _WhichOneofArgType__blocking_cursors: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors"]  # noqa: Y015
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
@@ -271,12 +285,16 @@ class StatusResponse(_message.Message):
     _WhichOneofArgType__failed_verification: _TypeAlias = _typing.Literal["_failed_verification", b"_failed_verification"]  # noqa: Y015
     _WhichOneofReturnType__history_confirmed_age_s: _TypeAlias = _typing.Literal["history_confirmed_age_s"]  # noqa: Y015
     _WhichOneofArgType__history_confirmed_age_s: _TypeAlias = _typing.Literal["_history_confirmed_age_s", b"_history_confirmed_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__purge_overdue_s: _TypeAlias = _typing.Literal["purge_overdue_s"]  # noqa: Y015
+    _WhichOneofArgType__purge_overdue_s: _TypeAlias = _typing.Literal["_purge_overdue_s", b"_purge_overdue_s"]  # noqa: Y015
     _WhichOneofReturnType__retention_pass_age_s: _TypeAlias = _typing.Literal["retention_pass_age_s"]  # noqa: Y015
     _WhichOneofArgType__retention_pass_age_s: _TypeAlias = _typing.Literal["_retention_pass_age_s", b"_retention_pass_age_s"]  # noqa: Y015
     _WhichOneofReturnType__stalled_s: _TypeAlias = _typing.Literal["stalled_s"]  # noqa: Y015
     _WhichOneofArgType__stalled_s: _TypeAlias = _typing.Literal["_stalled_s", b"_stalled_s"]  # noqa: Y015
     _WhichOneofReturnType__write_rejection: _TypeAlias = _typing.Literal["write_rejection"]  # noqa: Y015
     _WhichOneofArgType__write_rejection: _TypeAlias = _typing.Literal["_write_rejection", b"_write_rejection"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__blocking_cursors) -> _WhichOneofReturnType__blocking_cursors | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_bytes) -> _WhichOneofReturnType__disk_free_bytes | None: ...
     @_typing.overload
@@ -285,6 +303,8 @@ class StatusResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__failed_verification) -> _WhichOneofReturnType__failed_verification | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_confirmed_age_s) -> _WhichOneofReturnType__history_confirmed_age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__purge_overdue_s) -> _WhichOneofReturnType__purge_overdue_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retention_pass_age_s) -> _WhichOneofReturnType__retention_pass_age_s | None: ...
     @_typing.overload

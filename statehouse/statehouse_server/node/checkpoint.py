@@ -164,8 +164,8 @@ def _chunks(path: Path, size_bytes: int) -> Iterator[bytes]:
         except FileNotFoundError:
             raise RequestError(
                 Reason.NOT_READY,
-                "the backup was aborted, because it stalled while an erasure was waiting for it, "
-                "or the node's disk was nearly full; start it again",
+                "the backup was aborted, because it stalled while an erasure or a purge was "
+                "waiting for it, or the node's disk was nearly full; start it again",
             ) from None
         if len(chunk) < chunk_bytes:
             raise OSError(f"{path} ends before byte {size_bytes}")

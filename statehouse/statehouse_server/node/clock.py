@@ -81,16 +81,6 @@ def future_timestamp_problem(name: str, ahead_s: float) -> str:
     )
 
 
-def jump_problem(jump: Jump) -> str:
-    """Describe a jump whose hour has not passed."""
-    return (
-        f"the date has jumped ahead from {_format_time(jump.before_us)} to "
-        f"{_format_time(jump.after_us)}, or the node was stopped or asleep: check the date on "
-        f"every host. Until {_format_time(jump.trusted_from_us)}, retention and `expire` delete "
-        "nothing because of the jump. If the date is right, nothing needs doing"
-    )
-
-
 def _format_time(time_us: int) -> str:
     return f"{_EPOCH + timedelta(microseconds=time_us):%Y-%m-%d %H:%M:%S} UTC"
 
@@ -157,11 +147,27 @@ class ClusterClock:
         ahead_s = (self._store.head.committed_at_us - self.now_us()) / 1e6
         return self.skew_problem() or future_timestamp_problem(status.name, ahead_s)
 
+    def jump_problem(self, jump: Jump) -> str:
+        """Describe a jump whose hour has not passed."""
+        until = _format_time(jump.trusted_from_us)
+        effect = f"Until {until}, retention and `expire` delete nothing because of the jump"
+        if self.before_sleep_us() is not None:
+            effect = (
+                f"Until {until}, `expire` deletes nothing because of the jump. But this host keeps "
+                "falling asleep, so retention believes jumps of up to a week in total: a rule of a "
+                "week or less does not protect history from a wrong date"
+            )
+        return (
+            f"the date has jumped ahead from {_format_time(jump.before_us)} to "
+            f"{_format_time(jump.after_us)}, or the node was stopped or asleep: check the date on "
+            f"every host. {effect}. If the date is right, nothing needs doing"
+        )
+
     def fault(self) -> str:
         """Describe all that delays deletion by age on this leader, or return ""."""
         problems = [self.wrong_clock_problem()]
         if self._consensus.status().ready and (jump := self.distrusted_jump()):
-            problems.append(jump_problem(jump))
+            problems.append(self.jump_problem(jump))
         return "; ".join(filter(None, problems))
 
     def _read(self) -> int:

@@ -56,14 +56,20 @@ class _Record(msgspec.Struct):
     correction: _Correction | None
 
 
-def _is_believed_after_sleep(length_us: int, age_with_sleeps_us: int) -> bool:
-    """Whether retention may rely on a jump before the node has run for an hour since it."""
+def _is_believed_after_sleep(length_us: int, total_us: int, age_with_sleeps_us: int) -> bool:
+    """Whether retention may rely on a jump before the node has run for an hour since it.
+
+    `total_us` is its length together with those of the earlier such jumps.
+    """
+    if total_us > _DOWNTIME_US_MAX:
+        # A start believes a stop of up to a week, too. More could delete far too much. The sum
+        # counts, because each wrong step looks like a sleep that vouches for the one before.
+        return False
     if length_us < _DISTRUST_US:
         # If it is wrong, history goes less than an hour early. Waiting would stop retention on a
         # virtual machine that is suspended every few minutes, which always has such a jump.
         return True
-    # A start believes a stop of up to a week, too. A longer jump could delete far too much.
-    return length_us <= _DOWNTIME_US_MAX and age_with_sleeps_us >= _DISTRUST_US
+    return age_with_sleeps_us >= _DISTRUST_US
 
 
 class ClockJumps:
@@ -105,8 +111,9 @@ class ClockJumps:
         jumps = list(self._recent(now_us))
         for jump, following in pairwise(jumps):
             own_length_us = jump.length_us - following.length_us
+            total_us = jumps[0].length_us - following.length_us
             age_with_sleeps_us = now_us - jump.after_us + following.length_us
-            if not _is_believed_after_sleep(own_length_us, age_with_sleeps_us):
+            if not _is_believed_after_sleep(own_length_us, total_us, age_with_sleeps_us):
                 return jump.before_us
         return jumps[-1].before_us if jumps else None
 

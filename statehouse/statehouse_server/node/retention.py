@@ -1,8 +1,9 @@
 """Trims history on the leader. reclaimer.py then frees the disk space.
 
 The leader proposes steps, and core/apply/retention decides what each removes. Each pass (sweep)
-scans all events. A pass starts when there are half as many new events as the last one kept, or
-after a day. While a member is low on disk space, passes run every few seconds.
+scans all events. A pass starts when there are half as many new events as the last one kept,
+after a day, or when a cursor no longer holds history back. While a member is low on disk space,
+passes run every few seconds.
 
 For an hour after the date has jumped ahead, no pass runs on the new date. A node that is started
 once a month, for less than an hour, would so never trim. It therefore first catches up: before it
@@ -21,7 +22,7 @@ from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
-from statehouse_server.node.clock import ClusterClock, jump_problem
+from statehouse_server.node.clock import ClusterClock
 from statehouse_server.node.clock_jumps import Jump
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
@@ -66,6 +67,8 @@ class RetentionWorker:
         self._clock = clock
         self.trusts_date: Callable[[], bool] = lambda: True
         """Whether a pass may run on today's date, provided that the clock has no fault."""
+        self.has_released_history: Callable[[], bool] = lambda: False
+        """Whether a cursor that held history back from the last pass no longer does."""
         self._catch_up_until_s: float | None = None
         """None until this node has first become the leader."""
         self._before_sleep_us: int | None = None
@@ -147,7 +150,7 @@ class RetentionWorker:
         jump = self._clock.distrusted_jump()
         if jump is not None and jump != self._logged_jump and self._node.is_leader():
             self._logged_jump = jump
-            _log.warning("The date has jumped ahead", detail=jump_problem(jump))
+            _log.warning("The date has jumped ahead", detail=self._clock.jump_problem(jump))
 
     def _must_trim(self) -> bool:
         if self._clock.distrusted_jump():
@@ -176,7 +179,7 @@ class RetentionWorker:
                 view.sweep, last_trimmable_ts, now_us, is_low_on_space=self._node.is_low_on_space()
             )
         # A clock that is or was ahead would trim history that must still be kept.
-        return due and not self._clock.wrong_clock_problem()
+        return (due or self.has_released_history()) and not self._clock.wrong_clock_problem()
 
     async def _step(self) -> None:
         loop, previous_ts = asyncio.get_running_loop(), self._store.head.commit_ts

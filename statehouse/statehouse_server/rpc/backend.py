@@ -9,6 +9,7 @@ from statehouse_server.core.access import Access
 from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import LeaderHint, RequestError
 from statehouse_server.core.model import Committed, Submission
+from statehouse_server.core.query_results import CursorRow
 from statehouse_server.status import CopyPart, NodeStatus, Phase
 from statehouse_server.storage.views import StateView as StateView
 
@@ -87,6 +88,9 @@ class Backend(Protocol):
 
     def expiry_backlog_of(self, user: str) -> int:
         """The number of a user's values that are past their TTL. Only the leader knows."""
+
+    def is_cursor_blocking(self, namespace: str, cursor: CursorRow) -> bool:
+        """Whether retention keeps history beyond a rule's age because of this cursor."""
 
     def require_level(self, level: int) -> None:
         """Raise if the cluster has not reached this feature level."""

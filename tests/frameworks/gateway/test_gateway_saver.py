@@ -154,6 +154,17 @@ def test_late_repeats_do_not_restore_an_erased_thread(gateway, db, prefix, sourc
     assert db.list_agents() == ["other"]
 
 
+@pytest.mark.parametrize("headers", [{}, {"idempotency_key": "k"}])
+def test_an_erasing_delete_of_a_forked_thread_is_a_client_error(gateway, db, headers):
+    store(gateway)
+    db.fork("t", "copy")
+    body, keys = {"thread_id": "t", "erase": True}, db.list_keys("t")
+    response = gateway.request("langgraph/threads/delete", body, **headers)
+    assert (response.status, response.body["written"]) == (400, "no")
+    assert "'copy'" in response.body["detail"]
+    assert db.list_keys("t") == keys
+
+
 @pytest.mark.parametrize("has_parent", [False, True])
 def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_parent):
     body = request(store(gateway) if has_parent else None, values={"log": {"items": ["1"]}})

@@ -1,6 +1,7 @@
 """The `watch` and `cursor` commands."""
 
 import json
+import re
 
 import pytest
 
@@ -51,8 +52,10 @@ def test_subscription_resumes_after_the_last_event_shown(ctl, client, commits):
 def test_cursors_are_listed_and_deleted(ctl, client, ts):
     assert ctl("cursor", "list").out == f"Namespace {client.namespace!r} has no cursors.\n"
     ctl("watch", "a", "--subscribe", "mailer", "--after", 0, "--limit", 4)
-    rows = [line.split() for line in ctl("cursor", "list").lines]
-    assert rows == [["NAME", "POSITION", "AGENT", "PREFIX"], ["mailer", str(ts(4)), "a"]]
+    heading, row = (re.split("  +", line.strip()) for line in ctl("cursor", "list").lines)
+    assert heading == ["NAME", "POSITION", "MOVED", "BLOCKS RETENTION", "AGENT", "PREFIX"]
+    moved = f"{client.cursors.list()[0].set_at_time:%Y-%m-%d %H:%M:%S}Z"
+    assert row == ["mailer", str(ts(4)), moved, "no", "a"]
     assert json.loads(ctl("cursor", "list", "-o", "json").out)[0]["position"] == ts(4)
     assert ctl("cursor", "delete", "mailer").out == "deleted cursor mailer\n"
     assert json.loads(ctl("cursor", "list", "-o", "json").out) == []

@@ -104,6 +104,16 @@ SHOWN_BY_STATUS = {
         problems_of(n1={"retention_pass_age_s": 2 * 86400 + 1.0}),
         problems_of(n1={"retention_pass_age_s": 2 * 86400.0}),
     ),
+    "StatehouseCursorBlocksRetention": (
+        "(statehouse_blocking_cursors) > 0\n",
+        problems_of(n1={"blocking_cursors": 1}),
+        problems_of(n1={"blocking_cursors": 0}),
+    ),
+    "StatehousePurgeOverdue": (
+        "statehouse_purge_overdue_seconds > 0\n",
+        problems_of(n2={"purge_overdue_s": 1.0}),
+        problems_of(n2={"purge_overdue_s": 0.0}),
+    ),
     "StatehouseCertificateExpiring": (
         "- time() < 14 * 86400\n",
         problems_of(n2=expiring_in(days=14, seconds=-1)),

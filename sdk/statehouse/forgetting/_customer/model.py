@@ -510,6 +510,7 @@ class Check(Model):
         is_limited: Whether the caller may not read every agent.
         is_in_selection: In a preview, whether a text is in what would be erased. Such places are
             no `findings`.
+        is_trimmed: Whether retention has trimmed any history, which cannot be searched.
     """
 
     findings: tuple[Finding, ...]
@@ -518,11 +519,13 @@ class Check(Model):
     embedded: int
     is_limited: bool
     is_in_selection: bool = False
+    is_trimmed: bool = False
 
     @property
     def summary(self) -> str:
         """One or two sentences that say what was searched, and the result."""
-        scope = "what you may read" if self.is_limited else "all history"
+        history = "the kept history" if self.is_trimmed else "all history"
+        scope = "what you may read" if self.is_limited else history
         if self.encrypted:
             scope += f", except {self.encrypted:,} encrypted value(s)"
         count = len(self.findings)
@@ -591,6 +594,8 @@ class Report:
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
         examined_at: For a plan that is to be erased, the last commit before it was read.
+        purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
+            has no deadline. None if retention has never trimmed anything.
     """
 
     request: Request
@@ -605,6 +610,7 @@ class Report:
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
     examined_at: int = 0
+    purge_deadline_days: int | None = None
 
     def with_unknown(self, text: str) -> "Report":
         """Return the report with one more reason why something may be missing, unless it has it."""
@@ -649,6 +655,17 @@ class Report:
     def check_summary(self) -> str:
         """A sentence that says which search was made, if any."""
         return self.check.summary if self.check else "No text was searched."
+
+    @property
+    def trimmed_summary(self) -> str:
+        """Sentences about the history that retention has trimmed. Empty if there is none."""
+        days = self.purge_deadline_days
+        if days is None:
+            return ""
+        fate = f"It leaves a running node's files within {days} day(s) of being trimmed"
+        if not days:
+            fate = "It may stay in the nodes' files indefinitely, because they do not purge it"
+        return f"What retention has trimmed cannot be searched or erased. {fate}."
 
     @property
     def unlinked_summary(self) -> str:
@@ -762,6 +779,7 @@ class Report:
         document["written_by_others"] = list(self.written_by_others)
         document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
+        document["trimmed"] = self.trimmed_summary
         document["waiting"] = list(self.waiting)
         document["warnings"] = self.warnings
         return document

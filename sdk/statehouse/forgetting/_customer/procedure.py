@@ -58,7 +58,7 @@ from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import require_one_cluster
+from statehouse._bridge import require_one_cluster, trimmed_history_deadline
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -625,4 +625,8 @@ async def _add_gaps(client: AsyncStatehouse, report: Report, progress: ProgressC
         report = await gaps.add_memories_without_user(client, report)
     if report.check is not None:
         report = report.with_gap(gaps.unsearched_values(report.check))
+    # This is read after the search, during which retention may have trimmed for the first time.
+    report = replace(report, purge_deadline_days=await trimmed_history_deadline(client))
+    if report.check is not None and report.purge_deadline_days is not None:
+        report = replace(report, check=replace(report.check, is_trimmed=True))
     return report

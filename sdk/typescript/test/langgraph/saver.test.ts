@@ -476,7 +476,7 @@ describe("a thread", () => {
     expect(history.includes("my secret")).toBe(!erases);
   });
 
-  test("erases nothing with eraseOnDelete until the thread's fork is deleted", async () => {
+  test("deletes nothing with eraseOnDelete until the thread's fork is deleted", async () => {
     const saver = newSaver({ eraseOnDelete: true });
     const copy = { configurable: { thread_id: "copy" } };
     await chat(saver).invoke({ messages: ["shared"] }, config);
@@ -486,10 +486,12 @@ describe("a thread", () => {
     const before = await textsOf(saver, copy);
 
     await expect(saver.deleteThread("t")).rejects.toMatchObject({
-      cause: { reason: "IncompleteDeletion", message: expect.stringContaining("'copy'") as string },
+      reason: "InvalidRequest",
+      written: "no",
+      message: expect.stringContaining("'copy'") as string,
     });
 
-    expect(await saver.getTuple(THREAD)).toBeUndefined();
+    expect(await saver.getTuple(THREAD)).toBeDefined();
     expect(await textsOf(saver, copy)).toEqual(before);
     await saver.deleteThread("copy");
     await saver.deleteThread("t");

@@ -152,8 +152,8 @@ class TestCursors:
         store.commit(writer.submit(system_operation(first), system_operation(second)))
         with store.view() as view:
             assert list(view.cursors("default")) == [
-                CursorRow("b", 0, "", "", 1, 2, True),
-                CursorRow("z", 1, "a", "p/", 1, 2, True),
+                CursorRow("b", 0, "", "", 1, 2, True, view.committed_at_us),
+                CursorRow("z", 1, "a", "p/", 1, 2, True, view.committed_at_us),
             ]
             assert view.cursor("default", "z").position == 1
             assert view.cursor("default", "none") is view.cursor("other", "z") is None
