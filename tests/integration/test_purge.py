@@ -32,6 +32,7 @@ def plant(client):
     client.retention.set(max_age=timedelta(hours=12))
     chat = Chat("ada", client, metadata={"user_id": "ada"})
     chat.append({"role": "user", "content": marker})
+    client.set_attributes("chat/ada", {"email": marker})
     written = client.head().commit_ts
     chat.delete()
 
