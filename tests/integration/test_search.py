@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from statehouse._calls import reads
+from statehouse._calls import reads, search_index
 from statehouse._calls import search as search_calls
 from statehouse.errors import EmbeddingError, ManagedKeyError
 from statehouse.models import Ownership
@@ -42,13 +42,13 @@ def client(cluster, agent_id):
 @pytest.fixture
 def builds(monkeypatch):
     """The commits for which an index was built from a scan."""
-    commits, build = [], search_calls._build
+    commits, create = [], search_index.SharedIndex
 
-    def counting(session, query, commit_ts):
-        commits.append(commit_ts)
-        return build(session, query, commit_ts)
+    def counting(index, since, through, head):
+        commits.append(through)
+        return create(index, since, through, head)
 
-    monkeypatch.setattr(search_calls, "_build", counting)
+    monkeypatch.setattr(search_index, "SharedIndex", counting)
     return commits
 
 

@@ -177,7 +177,7 @@ class Run:
         for record in reversed(self.writer.scan_prefix(agent, prefix, at=at)):
             if EMBEDDER.matches(record.embedding):
                 record.attachment = EMBEDDER.embed(record.value).attachment
-            index.update(record, codec.encode(record.value))
+            index.apply(index.prepare(record, codec.encode(record.value)))
         vector = b"" if mode == "keyword" else EMBEDDER.embed(query).embedding.data
         return islice(index.rank(query, vector, mode), 6)
 

@@ -49,6 +49,7 @@ _WRITES_PER_BATCH: Final = 50
 _REMOVALS_AT_ONCE: Final = 500
 _ADA: Final = ("memories", "ada")
 _FILES: Final = ("files", "ada")
+_CHUNKS: Final = ("chunks",)
 _THREAD: Final = {"configurable": {"thread_id": "deep"}}
 _WRONG_TEXT: Final = "without a receipt"
 _BYTES_RECEIVED: Final = struct.Struct("128xQ")
@@ -229,6 +230,14 @@ class Application:
 
     async def semantic_search(self) -> None:
         _expect(len(self._store.search(_ADA, query="my order", limit=5)), 5)
+
+    async def add_small_items(self, start: int, end: int) -> None:
+        values = ({"text": _text(200), "source": f"file{n // 10}"} for n in range(start, end))
+        self._put([PutOp(_CHUNKS, f"c{n}", value, False) for n, value in enumerate(values, start)])
+
+    async def items_of_a_file(self) -> None:
+        source = f"file{random.randrange(10)}"
+        _expect(len(self._store.search(_CHUNKS, filter={"source": source}, limit=100)), 10)
 
     async def add_users(self, start: int, end: int) -> None:
         namespaces = [(f"user-{number}", "memories") for number in range(start, end)]

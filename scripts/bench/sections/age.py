@@ -61,6 +61,9 @@ class Dimension(NamedTuple):
     quick_sizes: tuple[int, ...]
     calls: Mapping[str, str]
     """The name of each row, by the method that it measures."""
+    is_repeated: bool = False
+    """Whether each call also has a row for the same worker's second call."""
+    repeated_target: Target | None = None
 
 
 DIMENSIONS: Final = (
@@ -71,6 +74,16 @@ DIMENSIONS: Final = (
         (100, 1000),
         (20, 100),
         {"rare_filter": "a rare filter", "semantic_search": "a semantic search"},
+        is_repeated=True,
+    ),
+    Dimension(
+        "{:,} small items",
+        "add_small_items",
+        (10_000,),
+        (1500,),
+        {"items_of_a_file": "a rare filter"},
+        is_repeated=True,
+        repeated_target=Target(5, POSTGRESQL),
     ),
     Dimension(
         "{:,} users' namespaces",
@@ -176,9 +189,8 @@ def settle(systems: Mapping[str, System]) -> None:
     raise BenchmarkError("a server does not become idle")
 
 
-def sample_cold(system: System, method: str, namespace: str) -> dict[str, float]:
+def _sample(system: System, method: str) -> dict[str, float]:
     server, load = system
-    load.call("connect", namespace)
     (before_bytes,) = load.call("received_bytes")
     clock = cpu_clock([*server.pids, *load.pids])
     before_s = clock()
@@ -188,13 +200,29 @@ def sample_cold(system: System, method: str, namespace: str) -> dict[str, float]
     return {"ms": used_s * 1000, "MB": (after_bytes - before_bytes) / 1e6}
 
 
+def sample_cold(
+    system: System, method: str, namespace: str, repeat: bool = False
+) -> dict[str, float]:
+    system.load.call("connect", namespace)
+    sample = _sample(system, method)
+    if repeat:
+        sample["repeated ms"] = _sample(system, method)["ms"]
+    return sample
+
+
 def cold_calls(
-    run: Run, systems: Mapping[str, System], method: str, namespace: str = "default"
+    run: Run,
+    systems: Mapping[str, System],
+    method: str,
+    namespace: str = "default",
+    *,
+    repeat: bool = False,
 ) -> dict[str, Samples]:
     """Measure a call by workers that have not seen the data, on servers that have."""
     call_all(systems, method)
     samplers = {
-        name: partial(sample_cold, system, method, namespace) for name, system in systems.items()
+        name: partial(sample_cold, system, method, namespace, repeat)
+        for name, system in systems.items()
     }
     return run.paired(samplers, at_full_load=True)
 
@@ -210,8 +238,12 @@ def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iter
         call_all(systems, dimension.add, start, size)
         settle(systems)
         for method, name in dimension.calls.items():
-            samples = cold_calls(run, systems, method)
+            samples = cold_calls(run, systems, method, repeat=dimension.is_repeated)
             rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"]))
+            if dimension.is_repeated:
+                target = dimension.repeated_target if size == sizes[-1] else None
+                repeated = Row(f"{title}: {name}, repeated", "ms", samples["repeated ms"], target)
+                rows[method].append(repeated)
             if method == "ls" and size == sizes[-1]:
                 target = Target(2 * size * FILE_BYTES / 1e6)
                 rows[method].append(Row(f"{title}: what it receives", "MB", samples["MB"], target))

@@ -48,6 +48,17 @@ class _Entry(NamedTuple):
     identity: Hashable
 
 
+class Change(NamedTuple):
+    """A version of a key, with the results of the schema's functions."""
+
+    record: StateResult
+    entry: _Entry
+    text: str | None
+    """None if the index is to leave the key out."""
+    embedding: Embedding | None
+    texts_to_embed: Sequence[str] | None
+
+
 class Index:
     """Ranks records. The ranking depends only on the current records. Not thread-safe.
 
@@ -95,10 +106,9 @@ class Index:
             if embedding is not None and self._vectors is not None:
                 self._vectors.add(record.key, embedding.data)
 
-    def update(self, record: StateResult, value: codec.Encoded) -> None:
-        """Replace a key with a later version, which may be a tombstone. `value` is its encoding."""
-        schema, key = self._schema, record.key
-        # The caller's functions run first, so that their failure changes nothing.
+    def prepare(self, record: StateResult, value: codec.Encoded) -> Change:
+        """Call the schema's functions, which changes nothing. `value` is the record's encoding."""
+        schema = self._schema
         text = schema.text(record) if record.exists else None
         identity = schema.distinct(record) if schema.distinct and text is not None else None
         embedding, texts = record.embedding, None
@@ -106,18 +116,23 @@ class Index:
             texts = callbacks.checked_result(schema.embed_missing(record), "embed_missing")
         callbacks.checked_result(text, "text")
         callbacks.checked_result(identity, "distinct")
+        entry = _Entry(value, record.version, record.commit_ts, record.committed_at, identity)
+        return Change(record, entry, text, embedding, texts)
+
+    def apply(self, change: Change) -> None:
+        """Replace a key with a later version, which may be a tombstone."""
+        record, entry, text, embedding, texts = change
+        schema, key = self._schema, record.key
         if key in self._entries:
             self._remove(key)
         if text is None:
             return
         if self._words:
             self._words.add(key, text)
-        self._entries[key] = _Entry(
-            value, record.version, record.commit_ts, record.committed_at, identity
-        )
-        self._entry_bytes += _size_bytes(key, value)
-        if identity is not None:
-            self._keys_by_identity.setdefault(identity, set()).add(key)
+        self._entries[key] = entry
+        self._entry_bytes += _size_bytes(key, entry.value)
+        if entry.identity is not None:
+            self._keys_by_identity.setdefault(entry.identity, set()).add(key)
         if self._vectors is None:
             return
         if texts:

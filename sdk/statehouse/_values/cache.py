@@ -4,6 +4,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 SMALL_OBJECT_BYTES: Final = 1024 * 1024
 """An object below this size is small."""
@@ -75,6 +76,51 @@ class Cache:
             self._small_sizes.clear()
             self.size_bytes = self._small_bytes = 0
             self.generation += 1
+
+
+class SharingCache(Cache):
+    """A cache whose callers also share the objects that are in use, even unfinished or large ones.
+
+    A key has at most one shared object. It stays shared while it is cached or a caller holds it.
+    """
+
+    def __init__(self, capacity_bytes: int, *, small_share: float = 1.0) -> None:
+        super().__init__(capacity_bytes, small_share=small_share)
+        self.has_reported_overflow = False
+        """Whether the user was told of an object that does not fit."""
+        self._shared: WeakValueDictionary[Hashable, Any] = WeakValueDictionary()
+
+    def shared(self, key: Hashable) -> Any:
+        """Return the shared object of a key, or None."""
+        return self._shared.get(key)
+
+    def share(self, key: Hashable, item: Any, *, instead_of: Any) -> Any:
+        """Replace a key's shared object, unless another caller has. Return the one to use."""
+        with self._lock:
+            current = self._shared.get(key)
+            if current is not None and current is not instead_of:
+                return current
+            self.discard(key)
+            self._shared[key] = item
+            return item
+
+    def keep(self, key: Hashable, item: Any, size_bytes: int) -> None:
+        """Store an object, unless it is too large or no longer shared."""
+        with self._lock:
+            if self._shared.get(key) is item:
+                self.put(key, item, size_bytes, self.generation)
+
+    def withdraw(self, key: Hashable) -> None:
+        """Drop the object of a key, and stop sharing it."""
+        with self._lock:
+            self.discard(key)
+            self._shared.pop(key, None)
+
+    def clear(self) -> None:
+        """Drop all objects, and stop sharing them."""
+        with self._lock:
+            super().clear()
+            self._shared.clear()
 
 
 class Partition:

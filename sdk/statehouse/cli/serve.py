@@ -61,6 +61,13 @@ def _server_options(function: Function) -> Function:
             callback=_parse_address,
             help="Serve Prometheus metrics here, without TLS or authentication.",
         ),
+        click.option(
+            "--search-cache-bytes",
+            type=click.IntRange(min=0),
+            metavar="BYTES",
+            help="Memory for each caller's search indexes. Defaults to 64 MiB, or to 512 MiB"
+            " without users.",
+        ),
         click.option("--read-only", is_flag=True, help="Disable all writes."),
         click.option("--tls-key", type=existing_file, help="The private key of --tls-cert (PEM)."),
         click.option(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from statehouse.console.logins import LendClient
 
 USER_SEARCH_CACHE_BYTES: Final = 64 * 1024 * 1024
-"""For each token. A database without users has only one client, with the SDK's default."""
+"""The default for each token. A database without users has one client, with the SDK's default."""
 
 _OWN_TOKEN_LENGTH_MIN: Final = 16
 _CONSOLE_TIMEOUT_S_MAX: Final = 10.0
@@ -44,7 +44,9 @@ class Database:
         credentials: str | None,
         timeout_s: float,
         environment: Mapping[str, str],
+        search_cache_bytes: int | None = None,
     ) -> None:
+        self._search_cache_bytes = search_cache_bytes
         self._url, self._credentials, self._timeout_s = url, credentials, timeout_s
         settings = config.resolve(url, None, timeout_s, environment, credentials)
         self.is_embedded = settings.directory is not None
@@ -68,7 +70,7 @@ class Database:
             credentials=self._credentials,
             token=token,
             tracing=False,
-            search_cache_bytes=_cache_bytes(token),
+            search_cache_bytes=self._cache_bytes(token),
         )
 
     def console_token(self) -> str:
@@ -161,8 +163,13 @@ class Database:
             credentials=self._credentials,
             token=user_token,
             tracing="links",
-            search_cache_bytes=_cache_bytes(user_token),
+            search_cache_bytes=self._cache_bytes(user_token),
         )
+
+    def _cache_bytes(self, token: str | None) -> int:
+        if self._search_cache_bytes is not None:
+            return self._search_cache_bytes
+        return config.DEFAULT_SEARCH_CACHE_BYTES if token is None else USER_SEARCH_CACHE_BYTES
 
     async def _probe(self, warn: Callable[[str], None]) -> None:
         """Refuse a cluster that takes no tokens. One that is down may only be starting."""
@@ -206,10 +213,6 @@ async def _any(checks: Iterable[Coroutine[Any, Any, bool]]) -> bool:
 
 def _new_cache(_: AsyncStatehouse) -> dict[Any, Any]:
     return {}
-
-
-def _cache_bytes(token: str | None) -> int:
-    return config.DEFAULT_SEARCH_CACHE_BYTES if token is None else USER_SEARCH_CACHE_BYTES
 
 
 @asynccontextmanager

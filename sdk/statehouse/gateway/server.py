@@ -48,6 +48,7 @@ class Settings:
     access_log: bool = False
     exit_with_parent: bool = False
     read_only: bool = False
+    search_cache_bytes: int | None = None
     trace_url: str = ""
     new_judge: Callable[..., Any] | None = None
     """Makes a `ModelJudge`, if the console has `--model`."""
@@ -73,7 +74,13 @@ def run(
     warn: Callable[[str], None],
 ) -> None:
     """Serve until interrupted. Before `ready`, `warn` is called if the database is unreachable."""
-    database = Database(settings.url, settings.credentials, settings.timeout_s, environment)
+    database = Database(
+        settings.url,
+        settings.credentials,
+        settings.timeout_s,
+        environment,
+        settings.search_cache_bytes,
+    )
     _check_exposure(settings, database)
     # Clients that are still connected at shutdown are not an error.
     logging.getLogger("uvicorn.error").addFilter(

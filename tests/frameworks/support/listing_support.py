@@ -47,8 +47,8 @@ def record_reads(monkeypatch):
     """Return a list that gets the size of each range read, with the large values that it loaded."""
     sizes, collect = [], Session.collect
 
-    async def recording(self, request):
-        responses = await collect(self, request)
+    async def recording(self, request, **options):
+        responses = await collect(self, request, **options)
         sizes.append(sum(response.ByteSize() for response in responses))
         return responses
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from statehouse._transport import channel, probes
 from statehouse.gateway.database import Database
 
@@ -20,6 +21,14 @@ def test_silent_node_does_not_delay_the_health_check(monkeypatch):
 
     assert check("silent:1,down:1,ready:1")
     assert not check("down:1,down:2")
+
+
+@pytest.mark.parametrize(("setting", "expected"), [(None, 512 * 2**20), (0, 0), (1000, 1000)])
+def test_the_search_cache_of_each_caller_can_be_set(setting, expected):
+    database = Database("localhost:1", None, 1.0, {}, setting)
+    for client in (database._connect("token"), database.console_client("default")):
+        assert client._config.search_cache_bytes == expected
+        asyncio.run(client.close())
 
 
 def test_health_returns_after_a_restore(monkeypatch):

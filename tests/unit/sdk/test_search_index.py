@@ -20,7 +20,7 @@ TEXTS = {
 def index_of(texts, **schema):
     index = Index(Schema(key_and_value, **schema))
     for commit_ts, (key, value) in enumerate(texts.items()):
-        index.update(StateResult(value, 1, commit_ts, True, key), codec.encode(value))
+        index.apply(index.prepare(StateResult(value, 1, commit_ts, True, key), codec.encode(value)))
     return index
 
 
@@ -71,7 +71,7 @@ def test_equal_scores_are_ordered_by_key():
 
 def test_removed_texts_do_not_affect_scores():
     index = index_of({"x": "Ada Ada and more words about Ada", **TEXTS})
-    index.update(StateResult(None, 2, 9, False, "x"), codec.Encoded(b"", False))
+    index.apply(index.prepare(StateResult(None, 2, 9, False, "x"), codec.Encoded(b"", False)))
 
     assert ranked(index, "ada runs") == ranked(index_of(TEXTS), "ada runs")
 
@@ -79,7 +79,9 @@ def test_removed_texts_do_not_affect_scores():
 def test_substrings_are_found_after_many_rewrites():
     index = index_of(TEXTS)
     for version in range(20):
-        index.update(StateResult("MySQL", version, 9, True, "2"), codec.encode("MySQL"))
+        index.apply(
+            index.prepare(StateResult("MySQL", version, 9, True, "2"), codec.encode("MySQL"))
+        )
 
     assert ranked(index, "sql 绿茶") == ranked(index_of(TEXTS | {"2": "MySQL"}), "sql 绿茶")
     assert len(ranked(index, "sql 绿茶")) == 2
@@ -89,7 +91,7 @@ def test_only_the_last_written_of_equivalent_records_is_a_hit():
     index = index_of({"1": "pet: dog", "2": "pet: cat"}, distinct=lambda record: record.value[:3])
     assert ranked(index, "dog") == []
 
-    index.update(StateResult(None, 2, 9, False, "2"), codec.Encoded(b"", False))
+    index.apply(index.prepare(StateResult(None, 2, 9, False, "2"), codec.Encoded(b"", False)))
     assert ranked(index, "dog")
 
 

@@ -9,13 +9,16 @@ import json
 import operator
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from functools import lru_cache, partial
+from typing import Any, Final, TypedDict
 
+import msgspec
 from langgraph.store.base import MatchCondition
 
 from statehouse import InvalidRequestError
+from statehouse._values.codec import Encoded
 from statehouse.integrations.langgraph._format.store_layout import Namespace
-from statehouse.integrations.langgraph._store.items import to_json
+from statehouse.integrations.langgraph._store.items import as_object, to_json
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
@@ -47,9 +50,58 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
                 f"Unsupported operator: {name}. Use one of {', '.join(_OPERATORS)}, or"
                 f" '{field}.{name}' for a nested field"
             )
-    return lambda value: all(
-        _is_match(value, field, name, operand) for field, name, operand in conditions
-    )
+    tests = [_compile_condition(*condition) for condition in conditions]
+    if len(tests) == 1:
+        return tests[0]
+
+    def passes_all(value: Mapping[str, Any]) -> bool:
+        for test in tests:  # noqa: SIM110 - `all` takes twice as long.
+            if not test(value):
+                return False
+        return True
+
+    return passes_all
+
+
+def _compile_condition(field: str, name: str, operand: Any) -> Filter:
+    if name == "$eq" and "." not in field:
+        # The usual condition is tested on every item of a namespace, so it takes the short way.
+        return lambda value: bool(value.get(field) == operand)
+    return partial(_is_match, field, name, operand)
+
+
+def compile_encoded_filter(filter: Mapping[str, Any]) -> Callable[[Encoded], bool]:
+    """Like `compile_filter`, for values that are still encoded.
+
+    It is faster than decoding them, because it skips the fields that the filter does not name.
+    """
+    is_match = compile_filter(filter)
+    names = frozenset(name for field in filter for name in (field, field.partition(".")[0]))
+
+    def decode_and_test(encoded: Encoded) -> bool:
+        return is_match(as_object(encoded.decoded()))
+
+    if not all(name.isascii() for name in names):
+        return decode_and_test  # msgspec overlooks such a name if the JSON text escapes it.
+    decode_fields = _decoder_of(names)
+
+    def test_fields(encoded: Encoded) -> bool:
+        if not encoded.is_json:
+            return decode_and_test(encoded)
+        try:
+            fields = decode_fields(encoded.data)
+        except (msgspec.DecodeError, RecursionError):  # It is no object, or has a huge number.
+            return decode_and_test(encoded)
+        return is_match(fields)
+
+    return test_fields
+
+
+@lru_cache(maxsize=128)
+def _decoder_of(names: frozenset[str]) -> Callable[[bytes], Any]:
+    """Return a function that decodes only these fields of a JSON object."""
+    fields = TypedDict("fields", dict.fromkeys(names, Any), total=False)  # type: ignore[misc]
+    return msgspec.json.Decoder(fields).decode
 
 
 def filter_key(filter: Mapping[str, Any] | None) -> str:
@@ -104,7 +156,7 @@ def of_javascript(filter: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _is_match(value: Mapping[str, Any], field: str, name: str, operand: Any) -> bool:
+def _is_match(field: str, name: str, operand: Any, value: Mapping[str, Any]) -> bool:
     if name == "$exists":
         return (field_at(value, field, _MISSING) is not _MISSING) == bool(operand)
     return _evaluate_operator(field_at(value, field), name, operand)

@@ -8,6 +8,7 @@ from langgraph.store.base import ensure_embeddings, get_text_at_path
 
 from statehouse import Embedder, InvalidRequestError, StateResult
 from statehouse.integrations.langgraph._format.sql_vectors import of_embedding
+from statehouse.integrations.langgraph._format.store_layout import is_item
 from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
 from statehouse.models import Embedding
 
@@ -21,6 +22,7 @@ class _Fields:
     """The paths that are embedded by default. Stores with equal ones share their search indexes."""
 
     paths: tuple[str, ...]
+    needs_keywords: bool
 
     def texts(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> dict[str, str]:
         """Return what to embed for an item, by the field name that LangGraph's SQL stores use."""
@@ -34,6 +36,8 @@ class _Fields:
 
     def __call__(self, row: StateResult) -> str | None:
         """Return an item's keywords, or None to leave out an item that has nothing to embed."""
+        if not self.needs_keywords and is_item(row.key) and row.embedding is not None:
+            return ""
         text = searchable_text(row)
         if text is None or row.embedding is not None:
             return text
@@ -71,7 +75,8 @@ class StoreIndex:
         self.embedder = Embedder(self.embeddings, model=_model_name(config), dims=config["dims"])
         # The SQLite store reads only "text_fields".
         fields = config.get("fields") or config.get("text_fields") or ["$"]
-        self._fields = _Fields((fields,) if isinstance(fields, str) else tuple(fields))
+        paths = (fields,) if isinstance(fields, str) else tuple(fields)
+        self._fields = _Fields(paths, needs_keywords=self.mode == "hybrid")
 
     def search_options(self) -> dict[str, Any]:
         """Return the arguments of `client.search` for one query, in any number of agents."""

@@ -50,13 +50,7 @@ class StoredItem:
     def value(self) -> dict[str, Any]:
         """Its value. Anything but an object, which another writer may store, is put into one."""
         check_layout(self.row.key, self.row.attachment)
-        value = self.row.value
-        if isinstance(value, bytes):
-            try:
-                value = json.loads(value)
-            except (ValueError, RecursionError):
-                value = value.decode(errors="replace")
-        return value if isinstance(value, dict) else {"value": value}
+        return as_object(self.row.value)
 
     @cached_property
     def details(self) -> dict[str, Any]:
@@ -113,6 +107,16 @@ class StoredItem:
     def _time(self, field: str) -> datetime:
         text = self.details.get(field)
         return datetime.fromisoformat(text) if text else self.row.committed_at
+
+
+def as_object(value: Any) -> dict[str, Any]:
+    """Return the value of an item, given the value of its key."""
+    if isinstance(value, bytes):
+        try:
+            value = json.loads(value)
+        except (ValueError, RecursionError):
+            value = value.decode(errors="replace")
+    return value if isinstance(value, dict) else {"value": value}
 
 
 def vector_count(embedding: Embedding) -> int:

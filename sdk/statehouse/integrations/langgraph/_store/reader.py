@@ -11,6 +11,7 @@ from statehouse import AsyncStatehouse, Get
 from statehouse._bridge import search_cache_of
 from statehouse.conversations._threads import recency
 from statehouse.conversations._threads.recency import Updated
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.store_layout import (
     AGENTS,
@@ -19,7 +20,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
     item_address,
     key_prefix,
 )
-from statehouse.integrations.langgraph._store.filters import compile_filter, filter_key
+from statehouse.integrations.langgraph._store.filters import compile_filter
 from statehouse.integrations.langgraph._store.items import StoredItem
 from statehouse.integrations.langgraph._store.paging import ItemChangedError, Pager
 
@@ -54,11 +55,13 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
         [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
     )
     prefix = key_prefix(namespace)
-    pager = Pager(client, await search_cache_of(client), (namespace, filter_key(op.filter)))
+    pager = Pager(client, await search_cache_of(client), namespace, op.filter, select)
     page = None
-    if op.offset > 0 and op.limit > 0:
-        with suppress(ItemChangedError):
-            page = await pager.later_page(agents, prefix, op.offset, op.limit, select)
+    is_for_pager = op.offset > 0 or (op.offset == 0 and pager.may_use_index)
+    if is_for_pager and op.limit > 0:
+        # The pager reads in several steps. If the data changes under it, one scan follows.
+        with suppress(ItemChangedError, TrimmedError):
+            page = await pager.page(agents, op.offset, op.limit)
 
     async def select_and_note(agent_id: str, rows: list[Any]) -> list[Updated[StoredItem]]:
         selected = await select(agent_id, rows)

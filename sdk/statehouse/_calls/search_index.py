@@ -1,0 +1,343 @@
+"""Loads the index of a prefix once for all searches of a session, and keeps it up to date.
+
+An index is shared from before its first page. All pages are read at one commit, so any search can
+read the next one, and a search that ends early leaves its pages to the others.
+
+Before a search uses an index that it did not start, the cluster must confirm that the history it
+was built from is unchanged, and that all later events are plain writes. Otherwise, as after an
+erasure or trimming, the index is replaced.
+
+A session has one user, so an index is never shared by callers with different permissions.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, TypeVarTuple
+
+from statehouse_proto.v2 import history_pb2
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._calls import history, reads
+from statehouse._search.index import Index, Schema
+from statehouse._search.values import StoredValue, ValueIndex
+from statehouse._session.session import Session
+from statehouse._shared.threads import in_thread
+from statehouse._transport import signal_safety
+from statehouse._wire import decode, requests
+from statehouse.errors import StatehouseError, TrimmedError
+from statehouse.limits import VALUE_BYTES_MAX
+from statehouse.models.history import Head
+from statehouse.models.state import At
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+
+_log = logging.getLogger("statehouse")
+
+_PAGE_RECORDS: Final = 250
+"""A search that is cancelled loses the page that it is reading, so pages are small."""
+_CATCH_UP_EVENTS_MAX: Final = 2000
+"""An index that lags by this many events is rebuilt."""
+_IMPLICIT_CHANGES: Final = frozenset(("erasure", "removal", "fork"))
+"""The system records that change keys without listing them."""
+_POLL_S_MIN: Final = 0.001
+_POLL_S_MAX: Final = 0.05
+
+
+@dataclass(frozen=True)
+class Source:
+    """The records that a search needs, and how they are indexed."""
+
+    namespace: str
+    agent_id: str
+    prefix: str
+    schema: Schema | None = None
+    """None for a `ValueIndex`."""
+    needs_words: bool = False
+    verified: bool | Head = False
+
+    @property
+    def cache_key(self) -> Hashable:
+        return self.namespace, self.agent_id, self.prefix, self.schema
+
+    @property
+    def preview_bytes(self) -> int | None:
+        """A preview has no attachment, and so no vectors. One of this size is the whole value."""
+        return VALUE_BYTES_MAX if self.schema is None else None
+
+    def new_index(self) -> Index | ValueIndex:
+        return ValueIndex() if self.schema is None else Index(self.schema, self.needs_words)
+
+    def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
+        return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
+
+
+@dataclass(eq=False)
+class SharedIndex:
+    """An index that, once it is loaded, is valid for every commit from `since` to `through`."""
+
+    index: Any
+    """An `Index` or a `ValueIndex`."""
+    since: int
+    through: int
+    head: Head
+    """Identifies the history that it was built from. A restore replaces that history."""
+    after: str | None = ""
+    """The key after which the scan at `through` continues, or None once it is loaded."""
+    size_bytes: int = 0
+    is_damaged: bool = False
+    """Whether a change failed halfway, as for want of memory."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    """Guards changes of the fields above. Never held across an `await`, nor on an event loop."""
+    reader: object = None
+    """Marks that a search is reading the next page. It only saves work: several may read it."""
+
+    def use(self, work: Callable[[], Result]) -> Result:
+        """Call a function under the lock."""
+        with self.lock:
+            if self.is_damaged:
+                raise StatehouseError("another search failed to update the index; search again")
+            return work()
+
+    def change(self, work: Callable[[], None]) -> None:
+        """Like `use`, for a function that changes the index. A signal does not interrupt it."""
+
+        def run() -> None:
+            try:
+                work()
+                self.size_bytes = self.index.size_bytes
+            except BaseException:
+                self.is_damaged = True
+                raise
+
+        signal_safety.call(lambda: self.use(run))
+
+
+async def compute(
+    session: Session, work: Callable[[*Arguments], Result], *arguments: *Arguments
+) -> Result:
+    """Work on an index, outside the event loop if there is one: it takes locks and calls SQLite."""
+    return work(*arguments) if session.is_blocking else await in_thread(work, *arguments)
+
+
+async def resolve(session: Session, source: Source, at: At | None) -> Head:
+    """Return the commit at a point, or the latest one."""
+    return await history.resolve(session, requests.resolve(source.namespace, source.agent_id, at))
+
+
+async def current(session: Session, source: Source, head: Head, commit_ts: int) -> SharedIndex:
+    """Return the session's index as of `head` or later, or else a new one as of `commit_ts`."""
+    cache, key = session.search_cache, source.cache_key
+    shared: SharedIndex | None = cache.shared(key)
+    try:
+        while shared is None or not await _bring_up_to(session, source, shared, head):
+            new = SharedIndex(await compute(session, source.new_index), commit_ts, commit_ts, head)
+            shared = cache.share(key, new, instead_of=shared)
+            if shared is new:
+                await _load(session, source, shared)
+                break
+        return shared
+    finally:
+        # Not after each page: an index that turns out too large would have evicted all others.
+        if shared is not None:
+            keep(session, source, shared)
+
+
+async def of_the_past(session: Session, source: Source, head: Head, commit_ts: int) -> SharedIndex:
+    """Load an index for one search. It does not replace the index of the current state."""
+    past = SharedIndex(await compute(session, source.new_index), commit_ts, commit_ts, head)
+    await _load(session, source, past)
+    return past
+
+
+def keep(session: Session, source: Source, shared: SharedIndex) -> None:
+    """Cache an index with its current size. Warn of the session's first one that does not fit."""
+    cache = session.search_cache
+    cache.keep(source.cache_key, shared, shared.size_bytes)
+    if 0 < cache.capacity_bytes < shared.size_bytes and not cache.has_reported_overflow:
+        cache.has_reported_overflow = True
+        _log.warning(
+            "the search index of agent %r and prefix %r needs at least %d bytes, but"
+            " search_cache_bytes is %d, so every search downloads its records again. Raise that"
+            " setting, or --search-cache-bytes of a gateway. Other indexes may be affected; this"
+            " is logged only once.",
+            *(source.agent_id, source.prefix, shared.size_bytes, cache.capacity_bytes),
+        )
+
+
+# -- Loading
+
+
+async def _load(session: Session, source: Source, shared: SharedIndex) -> None:
+    """Read the remaining pages, or wait while other searches read them."""
+    this_search = object()
+    while True:
+        waited_s = await _wait_for_turn(session, shared)
+        after, commit_ts = shared.after, shared.through
+        if after is None:
+            return
+        try:
+            shared.reader = this_search
+            request = source.request(
+                state.ScanRequest,
+                prefix=source.prefix,
+                at=commit_ts,
+                page=requests.page(source.prefix, _PAGE_RECORDS, after, False),
+                verified=source.verified,
+                preview_bytes=source.preview_bytes,
+            )
+            responses = await session.collect(request, timeout_s_max=session.timeout_s - waited_s)
+            records = [record for response in responses for record in response.records]
+            await compute(session, _add_page, shared, after, records)
+        finally:
+            # This calls no function, so a signal cannot interrupt it.
+            if shared.reader is this_search:
+                shared.reader = None
+
+
+async def _wait_for_turn(session: Session, shared: SharedIndex) -> float:
+    """Wait until no search is reading a page. Return how long it has waited for the next page.
+
+    A reader may be stuck, as on an event loop that has stopped. So this gives each page half of
+    the timeout, which leaves the other half to read it. It polls, because the searches may be in
+    any thread and on any event loop.
+    """
+    patience_s, poll_s = session.timeout_s / 2, _POLL_S_MIN
+    after, since_s, waited_s = shared.after, time.monotonic(), 0.0
+    while shared.reader is not None and shared.after is not None and waited_s < patience_s:
+        await session.sleep(min(poll_s, patience_s - waited_s))
+        poll_s = min(2 * poll_s, _POLL_S_MAX)
+        if shared.after != after:
+            after, since_s = shared.after, time.monotonic()
+        waited_s = time.monotonic() - since_s
+    return min(waited_s, patience_s)
+
+
+def _add_page(shared: SharedIndex, after: str, records: list[state.Record]) -> None:
+    changes = _changes(shared.index, records)
+
+    def add() -> None:
+        if shared.after == after:  # Otherwise another search has added this page.
+            for change in changes:
+                shared.index.apply(change)
+            shared.after = records[-1].key if len(records) == _PAGE_RECORDS else None
+
+    shared.change(add)
+
+
+def _changes(index: Index | ValueIndex, records: Iterable[state.Record]) -> list[Any]:
+    """Prepare records for `index.apply`. This calls the user's functions, and changes nothing."""
+    if isinstance(index, ValueIndex):
+        return [_stored_value(record) for record in records]
+    return [
+        index.prepare(decode.result_of(record, 0), reads.encoded_value(record))
+        for record in records
+    ]
+
+
+def _stored_value(record: state.Record) -> StoredValue:
+    value = reads.encoded_value(record) if record.exists else None
+    return StoredValue(-record.committed_at_us, record.key, record.commit_ts, value)
+
+
+# -- Catching up
+
+
+async def _bring_up_to(session: Session, source: Source, shared: SharedIndex, head: Head) -> bool:
+    """Finish loading an index, and catch up. Return False if it has to be replaced."""
+    if shared.is_damaged:
+        return False
+    if source.needs_words and not shared.index.has_words:
+        return False  # The index that replaces it serves every mode.
+    try:
+        events = await _missed_events(session, source, shared, head)
+        if events is None:
+            return False
+        await _load(session, source, shared)
+    except TrimmedError:
+        return False
+    if shared.through < head.commit_ts:
+        await compute(session, _advance, shared, events, head)
+    return True
+
+
+async def _missed_events(
+    session: Session, source: Source, shared: SharedIndex, head: Head
+) -> list[state.Event] | None:
+    """Return the writes that an index lacks up to `head`, or None if they cannot update it."""
+    known, through, latest = shared.head, shared.through, head
+    if known.commit_ts > latest.commit_ts:
+        # Either a concurrent search saw a later commit, or the cluster was restored.
+        latest = await resolve(session, source, None)
+        if known.commit_ts > latest.commit_ts:
+            return None
+    is_latest = known.commit_ts == latest.commit_ts
+    actual = latest if is_latest else await resolve(session, source, known.commit_ts)
+    if actual.chain_hash != known.chain_hash:
+        return None
+    if through >= head.commit_ts:
+        return []
+    events = await _events(session, source, through + 1, head.commit_ts)
+    # A replay omits earlier agents that had the same name, including their removal.
+    if await _removed_at(session, source, head) > through:
+        return None
+    operations = (operation for event in events for operation in event.operations)
+    if len(events) == _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
+        return None
+    return events
+
+
+async def _events(session: Session, source: Source, start: int, end: int) -> list[state.Event]:
+    request = requests.replay(
+        source.namespace,
+        source.agent_id,
+        start,
+        end,
+        limit=_CATCH_UP_EVENTS_MAX,
+        prefix=source.prefix,
+        preview_bytes=source.preview_bytes,
+    )
+    return [event for response in await session.collect(request) for event in response.events]
+
+
+async def _removed_at(session: Session, source: Source, head: Head) -> int:
+    request = source.request(history_pb2.LineageRequest, at=head.commit_ts, without_forks=True)
+    return int((await reads.read_one(session, request)).removed_at)
+
+
+def _needs_rebuild(operation: state.EventOperation) -> bool:
+    is_implicit = operation.system_change.WhichOneof("kind") in _IMPLICIT_CHANGES
+    return is_implicit or operation.erased or operation.trimmed
+
+
+def _advance(shared: SharedIndex, events: list[state.Event], head: Head) -> None:
+    commits = [(event.commit_ts, _changes(shared.index, _records(event))) for event in events]
+
+    def apply() -> None:
+        for commit_ts, changes in commits:
+            if changes and commit_ts > shared.through:
+                shared.since = commit_ts
+                for change in changes:
+                    shared.index.apply(change)
+        shared.through = max(shared.through, head.commit_ts)
+        shared.head = max(shared.head, head, key=lambda head: head.commit_ts)
+
+    shared.change(apply)
+
+
+def _records(event: state.Event) -> list[state.Record]:
+    return [
+        state.Record(
+            key=operation.key,
+            value=operation.value,
+            version=operation.version,
+            commit_ts=event.commit_ts,
+            committed_at_us=event.committed_at_us,
+            exists=operation.HasField("value"),
+        )
+        for operation in event.operations
+        if not operation.HasField("system_change")
+    ]
