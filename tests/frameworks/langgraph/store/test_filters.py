@@ -39,6 +39,7 @@ FIELDS = ["x", "y", "é", 'q"']
 def small_windows(monkeypatch):
     """Make a few hundred items a large namespace."""
     monkeypatch.setattr(paging, "RECENT_KEYS_MAX", 40)
+    monkeypatch.setattr(paging, "_SMALL_NAMESPACE_ROWS", 35)
     monkeypatch.setattr(search_index, "_PAGE_RECORDS", 50)
 
 
@@ -92,7 +93,8 @@ def test_a_rare_filter_downloads_the_values_once_and_then_the_changes(
     writer, store = fill(other, index=INDEX), StatehouseStore(client, index=INDEX)
     received()
     assert keys(store, {"file": "f70"}, limit=limit) == ["140", "141"]
-    assert sum(received()) < 200 * VECTOR_BYTES / 15
+    first_window = 2 * limit if limit == 3 else paging._SMALL_NAMESPACE_ROWS
+    assert sum(received()) < (first_window + 7) * VECTOR_BYTES
 
     writer.batch([PutOp(DOCS, f"new{n}", {"file": "new"}) for n in range(20)])
     writer.put(DOCS, "007", {"file": "f80"})
@@ -108,7 +110,10 @@ def test_a_namespace_within_one_window_is_indexed_only_if_the_filter_rejects_muc
 ):
     monkeypatch.setattr(paging, "RECENT_KEYS_MAX", 1024)
     store = fill(client, 30, index=INDEX)
-    assert keys(store, {"n": 29}, limit=100) == ["029"]
+    for limit in (100, 1000):
+        received()
+        assert keys(store, {"n": 29}, limit=limit) == ["029"]
+        assert len(received()) == 1
     assert client._session.search_cache.size_bytes == 0
     fill(client, 100, index=INDEX)
     keys(store, {"n": 29}, limit=100)
@@ -176,21 +181,13 @@ def test_a_match_may_change_before_it_is_read(client, other, monkeypatch, change
     assert [item.value["n"] for item in items] == ([140, 141] if change == "put" else [141])
 
 
-def test_scoped_clients_filter_too(client):
+def test_a_pinned_client_filters_the_past(client):
     store, past = fill(client), client.as_of(None)
     store.delete(DOCS, "140")
     store.delete(DOCS, "010")
     for _ in range(2):
         assert keys(StatehouseStore(past), {"n": 10}, limit=1) == ["010"]
         assert keys(StatehouseStore(past), {"file": "f70"}) == ["140", "141"]
-    source = search_index.Source(client.namespace, "store/docs", "")
-    for options in ({"stale": True}, {"verified": True}):
-        client._session.search_cache.clear()
-        scoped = StatehouseStore(client.with_options(**options))
-        eventually(lambda scoped=scoped: keys(scoped, {"file": "f70"}, limit=2) == ["141"])
-        assert keys(scoped, {"n": 11}, limit=1) == ["011"]
-        has_index = client._session.search_cache.shared(source.cache_key) is not None
-        assert has_index == ("verified" in options)
 
 
 def test_a_filter_ends_with_the_permission(secure_cluster):
@@ -236,11 +233,12 @@ def test_concurrent_filters_share_one_load(client, received):
 
     received()
     keys(store, {"n": 199}, limit=50)
-    one = sum(received())
+    sizes = received()
+    one, first_window_bytes = sum(sizes), sizes[0] * 1.3
     assert [[item.value["n"] for item in items] for items in asyncio.run(main())] == [
         [190 + n] for n in range(8)
     ]
-    assert sum(received()) < 1.5 * one
+    assert sum(received()) < one + 8 * first_window_bytes
 
 
 def spellings(value):

@@ -24,7 +24,6 @@ from statehouse._bridge import (
     indexed_values,
     known_values,
     read_changed,
-    reads_stale,
     run_blocking,
 )
 from statehouse._values.cache import Cache
@@ -45,6 +44,8 @@ Select = Callable[[str, list[Any]], Awaitable[Sequence[Updated[StoredItem]]]]
 
 _PLACE_BYTES: Final = 300
 """The approximate memory of a remembered place, apart from the text of its key."""
+_SMALL_NAMESPACE_ROWS: Final = 200
+"""The window for a page that is too large for any. It saves a small namespace its index."""
 _REJECTED_ROWS_MAX: Final = 64
 """Reading so few rows again costs no more than the calls that confirm an index."""
 
@@ -90,8 +91,6 @@ class Pager:
         self._prefix = key_prefix(namespace)
         self._filter = filter or {}
         self._select = select
-        self.may_use_index = bool(filter) and not reads_stale(client)
-        """An index needs the leader, and a stale read must work without one."""
         self._generation = cache.generation
         self._places: dict[_Version, float | None] = {}
         """The negated time of each version's last update, or None if it is not selected."""
@@ -146,8 +145,10 @@ class Pager:
 
     async def _newest(self, agent_id: str, count: int, *, is_first_page: bool) -> list[_Version]:
         """Return the first `count` selected versions of an agent. Their places are then known."""
-        # A first page has a filter, which is likely to reject some rows.
-        windows = _window_sizes(2 * count if is_first_page else count)
+        windows = _window_sizes(count)
+        if is_first_page:
+            # It has a filter, which is likely to reject some rows.
+            windows = _window_sizes(2 * count) or [_SMALL_NAMESPACE_ROWS]
         if windows and await self._is_rare(agent_id, count, windows[-1]):
             windows = []
         for size in windows:
@@ -163,17 +164,16 @@ class Pager:
             if len(versions) == size:
                 if self._is_final(first, count, oldest=versions[-1]):
                     return first
-            elif self.may_use_index and _needs_index(len(versions), len(first), count):
+            elif self._filter and _needs_index(len(versions), len(first), count):
                 break
             else:
                 self._complete_agents.add(agent_id)
                 return first
         self._recall()
-        if self.may_use_index:
+        if self._filter:
             return await self._newest_in_index(agent_id, count)
         (rows,) = await read_changed(self._client, [(Scan(agent_id, self._prefix), NO_VALUES)])
         versions = [_Version.of(agent_id, row) for row in rows]
-        self._listed_at.pop(agent_id, None)
         self._listed.update(versions)
         self._complete_agents.add(agent_id)
         return await self._first(versions, count)
@@ -187,12 +187,13 @@ class Pager:
 
     async def _is_rare(self, agent_id: str, count: int, window: int) -> bool:
         """Guess from the index, if there is one, that a window has fewer than `count` matches."""
-        if not self.may_use_index:
+        if not self._filter:
             return False
         known = await known_values(self._client, agent_id, self._prefix, window)
-        return (
-            known is not None and len(list(islice(self._matches(agent_id, known), count))) < count
-        )
+        if known is None:
+            return False
+        matches = list(islice(self._matches(agent_id, known), count))
+        return len(matches) < count
 
     async def _list_items(self, agent_id: str, size: int) -> list[_Version]:
         """List the newest versions, and read them whole. Most searches need no other call."""

@@ -57,8 +57,8 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     prefix = key_prefix(namespace)
     pager = Pager(client, await search_cache_of(client), namespace, op.filter, select)
     page = None
-    is_for_pager = op.offset > 0 or (op.offset == 0 and pager.may_use_index)
-    if is_for_pager and op.limit > 0:
+    is_filtered_first_page = op.offset == 0 and bool(op.filter)
+    if (op.offset > 0 or is_filtered_first_page) and op.limit > 0:
         # The pager reads in several steps. If the data changes under it, one scan follows.
         with suppress(ItemChangedError, TrimmedError):
             page = await pager.page(agents, op.offset, op.limit)
