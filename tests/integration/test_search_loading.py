@@ -4,6 +4,7 @@ import asyncio
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 from statehouse._calls import search_index
@@ -213,6 +214,64 @@ def test_an_index_whose_change_failed_is_replaced(url, agent_id, scans, monkeypa
             search_all(client, agent_id)
         assert found(search_all(client, agent_id)) == KEYS
     assert scans.pages == PAGES[:3] + PAGES
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_a_search_recovers_once_a_record_that_its_function_rejects_is_deleted(
+    url, writer, agent_id, scans, is_loaded
+):
+    def text(record):
+        return record.value.lower()
+
+    with Statehouse(url) as client:
+        if is_loaded:
+            client.search(agent_id, "note", text=text)
+        writer.put(agent_id, "25-bad", {"is": "no text"})
+        with pytest.raises(AttributeError):
+            client.search(agent_id, "note", text=text)
+        writer.delete(agent_id, "25-bad")
+        assert found(client.search(agent_id, "note", text=text, limit=100)) == KEYS
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_searches_share_and_continue_the_catch_up_after_a_bulk_write(
+    url, writer, agent_id, scans, monkeypatch, is_interrupted
+):
+    batches = [[f"new/{batch:02}-{number}" for number in range(5)] for batch in range(40)]
+    pages, collect = [], Session.collect
+
+    async def recording(session, request, **options):
+        if not isinstance(request, state_pb2.ReplayRequest):
+            return await collect(session, request, **options)
+        if is_interrupted and len(pages) % 3 == 2:
+            pages.append(0)
+            raise TimeoutError
+        responses = await collect(session, request, **options)
+        pages.append(sum(len(response.events) for response in responses))
+        return responses
+
+    async def search(client):
+        for _ in range(10):
+            with suppress(TimeoutError):
+                return found(await client.search(agent_id, "note", prefix="new/", limit=1000))
+        return None
+
+    async def main():
+        async with AsyncStatehouse(url) as client:
+            assert await search(client) == []
+            for keys in batches:
+                writer.put(agent_id, "outside the prefix", "note")
+                with writer.begin_transaction() as tx:
+                    for key in keys:
+                        tx.put(agent_id, key, "note")
+            monkeypatch.setattr(Session, "collect", recording)
+            return await asyncio.gather(*(search(client) for _ in range(searches)))
+
+    searches = 1 if is_interrupted else 8
+    assert asyncio.run(main()) == [[key for keys in batches for key in keys]] * searches
+    assert max(pages) <= search_index._FIRST_EVENTS
+    assert sum(pages) <= len(batches) + searches * search_index._FIRST_EVENTS
+    assert scans.pages == [""]
 
 
 def test_the_child_of_a_fork_does_not_wait_for_its_parents_search(url, agent_id, scans, waiters):

@@ -1,7 +1,8 @@
 """Loads the index of a prefix once for all searches of a session, and keeps it up to date.
 
 An index is shared from before its first page. All pages are read at one commit, so any search can
-read the next one, and a search that ends early leaves its pages to the others.
+read the next one, and a search that ends early leaves its pages to the others. Later events are
+applied in pages too.
 
 Before a search uses an index that it did not start, the cluster must confirm that the history it
 was built from is unchanged, and that all later events are plain writes. Otherwise, as after an
@@ -41,6 +42,8 @@ _PAGE_RECORDS: Final = 250
 """A search that is cancelled loses the page that it is reading, so pages are small."""
 _CATCH_UP_EVENTS_MAX: Final = 2000
 """An index that lags by this many events is rebuilt."""
+_FIRST_EVENTS: Final = 4
+"""Every search reads so many events itself. They are few, because each may be a large batch."""
 _IMPLICIT_CHANGES: Final = frozenset(("erasure", "removal", "fork"))
 """The system records that change keys without listing them."""
 _POLL_S_MIN: Final = 0.001
@@ -90,10 +93,16 @@ class SharedIndex:
     size_bytes: int = 0
     is_damaged: bool = False
     """Whether a change failed halfway, as for want of memory."""
+    is_stuck: bool = False
+    """Whether a user's function rejected a record that it needs, which may since be gone."""
     lock: threading.Lock = field(default_factory=threading.Lock)
     """Guards changes of the fields above. Never held across an `await`, nor on an event loop."""
     reader: object = None
     """Marks that a search is reading the next page. It only saves work: several may read it."""
+
+    def has_reached(self, commit_ts: int) -> bool:
+        """Return whether it is loaded, and has the events up to a commit."""
+        return self.after is None and self.through >= commit_ts
 
     def use(self, work: Callable[[], Result]) -> Result:
         """Call a function under the lock."""
@@ -175,7 +184,7 @@ async def _load(session: Session, source: Source, shared: SharedIndex) -> None:
     """Read the remaining pages, or wait while other searches read them."""
     this_search = object()
     while True:
-        waited_s = await _wait_for_turn(session, shared)
+        waited_s = await _wait_for_turn(session, shared, commit_ts=0)
         after, commit_ts = shared.after, shared.through
         if after is None:
             return
@@ -198,26 +207,26 @@ async def _load(session: Session, source: Source, shared: SharedIndex) -> None:
                 shared.reader = None
 
 
-async def _wait_for_turn(session: Session, shared: SharedIndex) -> float:
-    """Wait until no search is reading a page. Return how long it has waited for the next page.
+async def _wait_for_turn(session: Session, shared: SharedIndex, commit_ts: int) -> float:
+    """Wait until no search is reading a page that this commit needs. Return the wait for that page.
 
     A reader may be stuck, as on an event loop that has stopped. So this gives each page half of
     the timeout, which leaves the other half to read it. It polls, because the searches may be in
     any thread and on any event loop.
     """
     patience_s, poll_s = session.timeout_s / 2, _POLL_S_MIN
-    after, since_s, waited_s = shared.after, time.monotonic(), 0.0
-    while shared.reader is not None and shared.after is not None and waited_s < patience_s:
+    position, since_s, waited_s = (shared.after, shared.through), time.monotonic(), 0.0
+    while shared.reader is not None and not shared.has_reached(commit_ts) and waited_s < patience_s:
         await session.sleep(min(poll_s, patience_s - waited_s))
         poll_s = min(2 * poll_s, _POLL_S_MAX)
-        if shared.after != after:
-            after, since_s = shared.after, time.monotonic()
+        if (shared.after, shared.through) != position:
+            position, since_s = (shared.after, shared.through), time.monotonic()
         waited_s = time.monotonic() - since_s
     return min(waited_s, patience_s)
 
 
 def _add_page(shared: SharedIndex, after: str, records: list[state.Record]) -> None:
-    changes = _changes(shared.index, records)
+    changes = _changes(shared, records)
 
     def add() -> None:
         if shared.after == after:  # Otherwise another search has added this page.
@@ -228,14 +237,19 @@ def _add_page(shared: SharedIndex, after: str, records: list[state.Record]) -> N
     shared.change(add)
 
 
-def _changes(index: Index | ValueIndex, records: Iterable[state.Record]) -> list[Any]:
-    """Prepare records for `index.apply`. This calls the user's functions, and changes nothing."""
-    if isinstance(index, ValueIndex):
+def _changes(shared: SharedIndex, records: Iterable[state.Record]) -> list[Any]:
+    """Prepare records for `index.apply`. This calls the user's functions."""
+    if isinstance(shared.index, ValueIndex):
         return [_stored_value(record) for record in records]
-    return [
-        index.prepare(decode.result_of(record, 0), reads.encoded_value(record))
-        for record in records
-    ]
+    try:
+        return [
+            shared.index.prepare(decode.result_of(record, 0), reads.encoded_value(record))
+            for record in records
+        ]
+    except Exception as error:
+        signal_safety.reraise_if_from_handler(error)
+        shared.is_stuck = True
+        raise
 
 
 def _stored_value(record: state.Record) -> StoredValue:
@@ -248,59 +262,64 @@ def _stored_value(record: state.Record) -> StoredValue:
 
 async def _bring_up_to(session: Session, source: Source, shared: SharedIndex, head: Head) -> bool:
     """Finish loading an index, and catch up. Return False if it has to be replaced."""
-    if shared.is_damaged:
+    if shared.is_damaged or shared.is_stuck:
         return False
     if source.needs_words and not shared.index.has_words:
         return False  # The index that replaces it serves every mode.
     try:
-        events = await _missed_events(session, source, shared, head)
-        if events is None:
-            return False
-        await _load(session, source, shared)
+        is_same_history = await _is_same_history(session, source, shared.head, head)
+        return is_same_history and await _catch_up(session, source, shared, head)
     except TrimmedError:
         return False
-    if shared.through < head.commit_ts:
-        await compute(session, _advance, shared, events, head)
-    return True
 
 
-async def _missed_events(
-    session: Session, source: Source, shared: SharedIndex, head: Head
-) -> list[state.Event] | None:
-    """Return the writes that an index lacks up to `head`, or None if they cannot update it."""
-    known, through, latest = shared.head, shared.through, head
+async def _is_same_history(session: Session, source: Source, known: Head, latest: Head) -> bool:
+    """Return whether a known commit is still in the cluster's history."""
     if known.commit_ts > latest.commit_ts:
         # Either a concurrent search saw a later commit, or the cluster was restored.
         latest = await resolve(session, source, None)
         if known.commit_ts > latest.commit_ts:
-            return None
+            return False
     is_latest = known.commit_ts == latest.commit_ts
     actual = latest if is_latest else await resolve(session, source, known.commit_ts)
-    if actual.chain_hash != known.chain_hash:
-        return None
-    if through >= head.commit_ts:
-        return []
-    events = await _events(session, source, through + 1, head.commit_ts)
-    # A replay omits earlier agents that had the same name, including their removal.
-    if await _removed_at(session, source, head) > through:
-        return None
-    operations = (operation for event in events for operation in event.operations)
-    if len(events) == _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
-        return None
-    return events
+    return actual.chain_hash == known.chain_hash
 
 
-async def _events(session: Session, source: Source, start: int, end: int) -> list[state.Event]:
-    request = requests.replay(
-        source.namespace,
-        source.agent_id,
-        start,
-        end,
-        limit=_CATCH_UP_EVENTS_MAX,
-        prefix=source.prefix,
-        preview_bytes=source.preview_bytes,
-    )
-    return [event for response in await session.collect(request) for event in response.events]
+async def _catch_up(session: Session, source: Source, shared: SharedIndex, head: Head) -> bool:
+    """Apply the events up to `head`, page by page. Return False if they cannot update the index."""
+    this_search, limit, event_count, waited_s = object(), _FIRST_EVENTS, 0, 0.0
+    while (through := shared.through) < head.commit_ts:
+        try:
+            # Only later pages take turns. Otherwise all searches of a busy worker would queue here.
+            if event_count > 0:
+                shared.reader = this_search
+            request = requests.replay(
+                *(source.namespace, source.agent_id, through + 1, head.commit_ts),
+                limit=limit,
+                prefix=source.prefix,
+                preview_bytes=source.preview_bytes,
+            )
+            responses = await session.collect(request, timeout_s_max=session.timeout_s - waited_s)
+            events = [event for response in responses for event in response.events]
+            operations = [operation for event in events for operation in event.operations]
+            event_count += len(events)
+            if event_count >= _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
+                return False
+            # A replay omits earlier agents that had the same name, including their removal.
+            if await _removed_at(session, source, head) > through:
+                return False
+            await _load(session, source, shared)
+            end_ts = events[-1].commit_ts if len(events) == limit else head.commit_ts
+            await compute(session, _advance, shared, events, end_ts, head)
+        finally:
+            if shared.reader is this_search:
+                shared.reader = None
+        # Aim at a page of records, but grow slowly: the next events may be larger.
+        events_per_page = _PAGE_RECORDS * len(events) // max(len(operations), 1)
+        limit = max(1, min(events_per_page, 4 * limit))
+        waited_s = await _wait_for_turn(session, shared, head.commit_ts)
+    await _load(session, source, shared)
+    return True
 
 
 async def _removed_at(session: Session, source: Source, head: Head) -> int:
@@ -313,8 +332,8 @@ def _needs_rebuild(operation: state.EventOperation) -> bool:
     return is_implicit or operation.erased or operation.trimmed
 
 
-def _advance(shared: SharedIndex, events: list[state.Event], head: Head) -> None:
-    commits = [(event.commit_ts, _changes(shared.index, _records(event))) for event in events]
+def _advance(shared: SharedIndex, events: list[state.Event], end_ts: int, head: Head) -> None:
+    commits = [(event.commit_ts, _changes(shared, _records(event))) for event in events]
 
     def apply() -> None:
         for commit_ts, changes in commits:
@@ -322,7 +341,7 @@ def _advance(shared: SharedIndex, events: list[state.Event], head: Head) -> None
                 shared.since = commit_ts
                 for change in changes:
                     shared.index.apply(change)
-        shared.through = max(shared.through, head.commit_ts)
+        shared.through = max(shared.through, end_ts)
         shared.head = max(shared.head, head, key=lambda head: head.commit_ts)
 
     shared.change(apply)

@@ -132,6 +132,57 @@ def test_a_page_among_the_newest_items_takes_one_call_with_or_without_an_index(c
         assert keys(store, {"n": 199}) == ["199"]
 
 
+@pytest.mark.parametrize("recent_keys_max", [40, 1024])
+def test_paging_through_frequent_matches_needs_no_index(client, monkeypatch, recent_keys_max):
+    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", recent_keys_max)
+    monkeypatch.setattr(paging, "indexed_values", None)
+    store, found, thirds = fill(client), [], list(range(0, 200, 3))
+    while page := keys(store, {"n": {"$in": thirds}}, limit=5, offset=len(found)):
+        found += page
+    assert found == [f"{n:03}" for n in thirds]
+
+
+@pytest.mark.parametrize("recent_keys_max", [40, 1024])
+def test_a_last_page_after_which_nothing_matches_is_not_sought_twice(
+    client, received, monkeypatch, recent_keys_max
+):
+    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", recent_keys_max)
+    store, filter = fill(client, index=INDEX), {"n": {"$in": [0, 1, 2, 199]}}
+    assert keys(store, filter, limit=3) == ["000", "001", "002"]
+    received()
+    assert keys(store, filter, limit=3, offset=3) == ["199"]
+    if recent_keys_max < 200:
+        assert sum(received()) < 150 * VECTOR_BYTES
+    received()
+    assert keys(store, filter, limit=3, offset=3) == ["199"]
+    assert sum(received()) < 5 * VECTOR_BYTES
+
+
+def test_a_filter_with_too_little_time_for_its_windows_reaches_the_index(client, monkeypatch):
+    store, collect = fill(client), session.Session.collect
+
+    def time_out_in_later_windows(self, request, **options):
+        if getattr(request, "recent", False) and request.page.limit > 6:
+            raise TimeoutError
+        return collect(self, request, **options)
+
+    monkeypatch.setattr(session.Session, "collect", time_out_in_later_windows)
+    with pytest.raises(TimeoutError):
+        keys(store, {"n": 198}, limit=3)
+    assert keys(store, {"kind": "chunk"}, limit=3) == ["000", "001", "002"]
+    assert client._session.search_cache.size_bytes < 10_000
+    assert keys(store, {"n": 199}, limit=3) == ["199"]
+
+
+@pytest.mark.parametrize("option", ["verified", "stale"])
+def test_a_filter_works_with_the_clients_read_options(client, option):
+    writer, store = fill(client), StatehouseStore(client.with_options(**{option: True}))
+    assert keys(store, {"n": 15}, limit=1) == ["015"]
+    assert keys(store, {"file": "f70"}) == ["140", "141"]
+    writer.delete(DOCS, "140")
+    assert keys(store, {"file": "f70"}) == ["141"]
+
+
 def test_imported_items_are_in_order_and_are_read_once(client, received):
     days = random.Random(1).sample(range(200), 200)
     with client.begin_transaction() as tx:

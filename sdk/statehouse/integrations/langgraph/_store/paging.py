@@ -10,6 +10,7 @@ time of its commit, and reading it can only move it further back.
 
 A filtered page is first sought among the newest items, in growing windows. If it is not there, the
 client's index of all values tells which versions match. Only those are read with their vectors.
+A caller that pages through frequent matches needs no index, which would download them twice.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -48,6 +49,8 @@ _SMALL_NAMESPACE_ROWS: Final = 200
 """The window for a page that is too large for any. It saves a small namespace its index."""
 _REJECTED_ROWS_MAX: Final = 64
 """Reading so few rows again costs no more than the calls that confirm an index."""
+_ROWS_PER_MATCH_MAX: Final = 10
+"""If matches are rarer than this, a later page takes them from the index."""
 
 
 class ItemChangedError(Exception):
@@ -88,6 +91,8 @@ class Pager:
         self._client = client
         self._cache = cache
         self._cache_key = Pager, client.namespace, namespace, filter_key(filter)
+        self._interruption_key = Pager, client.namespace, namespace
+        """Is in the cache if a search was interrupted in a later window."""
         self._prefix = key_prefix(namespace)
         self._filter = filter or {}
         self._select = select
@@ -136,47 +141,71 @@ class Pager:
         """Return a page, most recently updated first. Raises ItemChangedError."""
         versions: list[_Version] = []
         for agent_id in agents:
-            versions += await self._newest(agent_id, offset + limit, is_first_page=offset == 0)
+            versions += await self._newest(agent_id, offset, limit)
         page = self._ranked(versions)[offset : offset + limit]
         await self._read([version for version in page if version not in self._items])
         if any(version not in self._items for version in page):
             raise ItemChangedError
         return [self._items[version] for version in page]
 
-    async def _newest(self, agent_id: str, count: int, *, is_first_page: bool) -> list[_Version]:
-        """Return the first `count` selected versions of an agent. Their places are then known."""
+    async def _newest(self, agent_id: str, offset: int, limit: int) -> list[_Version]:
+        """Return an agent's selected versions up to a page's end. Their places are then known."""
+        count, is_first_page = offset + limit, offset == 0
         windows = _window_sizes(count)
         if is_first_page:
             # It has a filter, which is likely to reject some rows.
             windows = _window_sizes(2 * count) or [_SMALL_NAMESPACE_ROWS]
-        if windows and await self._is_rare(agent_id, count, windows[-1]):
-            windows = []
+        indexed = None
+        if self._filter:
+            size = max(windows, default=0)
+            indexed = await known_values(self._client, agent_id, self._prefix, size)
+        if indexed is not None and self._is_rare(agent_id, indexed, count):
+            return await self._newest_in_index(agent_id, count)
+        first = await self._newest_in_windows(agent_id, count, windows, is_first_page)
+        if first is not None:
+            return first
+        is_paging = self._recall() and not is_first_page
+        if not self._filter or (is_paging and indexed is None):
+            first = await self._newest_in_keys(agent_id, count, limit)
+        return await self._newest_in_index(agent_id, count) if first is None else first
+
+    async def _newest_in_windows(
+        self, agent_id: str, count: int, windows: list[int], is_first_page: bool
+    ) -> list[_Version] | None:
+        """Like `_newest`, among the newest rows. Return None if the search has to go on."""
         for size in windows:
             is_first_window = size == windows[0]
             if is_first_window and is_first_page:
                 versions = await self._list_items(agent_id, size)
-            elif not self._recall() and self._filter and not is_first_window:
-                versions = await self._list_values(agent_id, size)
-            else:
+            elif self._recall() or is_first_window or not self._filter:
                 versions = await self._list_keys(agent_id, size)
+            elif self._cache.get(self._interruption_key):
+                return None  # Windows start over each time, but the load of an index continues.
+            else:
+                versions = await self._list_values(agent_id, size)
             self._listed.update(versions)
             first = await self._first(versions, count)
-            if len(versions) == size:
-                if self._is_final(first, count, oldest=versions[-1]):
-                    return first
-            elif self._filter and _needs_index(len(versions), len(first), count):
-                break
-            else:
+            if len(versions) < size:
+                if is_first_page and _needs_index(len(versions), len(first), count):
+                    return None
                 self._complete_agents.add(agent_id)
                 return first
-        self._recall()
-        if self._filter:
-            return await self._newest_in_index(agent_id, count)
+            if self._is_final(first, count, oldest=versions[-1]):
+                return first
+        return None
+
+    async def _newest_in_keys(self, agent_id: str, count: int, limit: int) -> list[_Version] | None:
+        """Like `_newest`, from a list of all keys. Return None if the filter turns out rare."""
         (rows,) = await read_changed(self._client, [(Scan(agent_id, self._prefix), NO_VALUES)])
         versions = [_Version.of(agent_id, row) for row in rows]
         self._listed.update(versions)
         self._complete_agents.add(agent_id)
-        return await self._first(versions, count)
+        size = len(self._places) + _ROWS_PER_MATCH_MAX * limit + _REJECTED_ROWS_MAX
+        if not self._filter or len(versions) <= size:
+            return await self._first(versions, count)
+        versions.sort(key=lambda version: (version.earliest_place, version.key))
+        first = await self._first(versions[:size], count)
+        return first if self._is_final(first, count, oldest=versions[size - 1]) else None
 
     def _recall(self) -> bool:
         """Take in the places that earlier searches have left. Return whether there are any."""
@@ -185,14 +214,9 @@ class Pager:
             self._places |= self._recalled
         return bool(self._recalled)
 
-    async def _is_rare(self, agent_id: str, count: int, window: int) -> bool:
-        """Guess from the index, if there is one, that a window has fewer than `count` matches."""
-        if not self._filter:
-            return False
-        known = await known_values(self._client, agent_id, self._prefix, window)
-        if known is None:
-            return False
-        matches = list(islice(self._matches(agent_id, known), count))
+    def _is_rare(self, agent_id: str, indexed: list[StoredValue], count: int) -> bool:
+        """Guess from the index's newest values that the windows have fewer than `count` matches."""
+        matches = list(islice(self._matches(agent_id, indexed), count))
         return len(matches) < count
 
     async def _list_items(self, agent_id: str, size: int) -> list[_Version]:
@@ -203,10 +227,14 @@ class Pager:
 
     async def _list_values(self, agent_id: str, size: int) -> list[_Version]:
         """List the newest versions, and rule out those whose values the filter rejects."""
-        # A preview has no attachment, and so no vectors. One of this size is the whole value.
-        rows = await self._client.tooling.recent_keys(
-            agent_id, self._prefix, limit=size, preview_bytes=VALUE_BYTES_MAX
-        )
+        try:
+            # A preview has no attachment, and so no vectors. One of this size is the whole value.
+            rows = await self._client.tooling.recent_keys(
+                agent_id, self._prefix, limit=size, preview_bytes=VALUE_BYTES_MAX
+            )
+        except BaseException:
+            self._cache.put(self._interruption_key, True, _PLACE_BYTES, self._generation)
+            raise
         is_match = compile_filter(self._filter)
         versions = [_Version.of(agent_id, row) for row in rows]
         for version, row in zip(versions, rows, strict=True):
@@ -224,6 +252,8 @@ class Pager:
     async def _newest_in_index(self, agent_id: str, count: int) -> list[_Version]:
         """Like `_newest`, from the index of all values."""
         values, commit_ts = await indexed_values(self._client, agent_id, self._prefix)
+        self._cache.discard(self._interruption_key)
+        self._recall()
         self._listed_at[agent_id] = commit_ts
         matches = self._matches(agent_id, values)
         versions: list[_Version] = []

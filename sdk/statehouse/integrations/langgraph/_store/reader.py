@@ -83,7 +83,8 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
         found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
         page = [updated.item for updated in found[op.offset : count]]
     may_have_next_page = len(page) == op.limit
-    if may_have_next_page:
+    # A filter's last page may have gone through many rows, which a repeat should not read again.
+    if may_have_next_page or (op.filter and op.offset > 0):
         pager.remember()
     return page
 
