@@ -249,6 +249,7 @@ class ThreadRequests:
         for summary in summaries:
             start = "given to " if summary.is_readable else ""
             yield one_line(f"[{summary.node}]  {start}{summary.heading}")
+            yield from _labelled(summary.failure)
             yield from _labelled(summary.all_differences if self._full else summary.differences)
             for comparison in summary.comparisons:
                 yield one_line(comparison.heading)

@@ -66,8 +66,8 @@ def excerpt(text: str) -> str:
 def without_image_markers(message: Message) -> str:
     """Return a message's text without the lines that stand for its images."""
     if not message.images:
-        return message.text
-    return "\n".join(line for line in message.text.split("\n") if line != MARKER)
+        return message.text_as_written
+    return "\n".join(line for line in message.text_as_written.split("\n") if line != MARKER)
 
 
 def is_embedded_image(url: str) -> bool:

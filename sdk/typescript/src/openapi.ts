@@ -1283,6 +1283,8 @@ export interface components {
          *         shown_text: The text as the framework gives it to the application, if that is not `text`.
          *             It lacks the names in brackets, and is empty for structured output.
          *         billing: What else the price of its model call depends on.
+         *         blocks: The content of a LangChain message in order, if it has more than text and images,
+         *             such as citations or the results of tools that the provider ran.
          */
         Message: {
             /** @enum {unknown} */
@@ -1319,6 +1321,8 @@ export interface components {
             shown_text?: string | null;
             /** @default null */
             billing?: components["schemas"]["Billing"] | null;
+            /** @default [] */
+            blocks?: components["schemas"]["Block"][];
         };
         /**
          * ToolCall
@@ -1381,6 +1385,19 @@ export interface components {
             output_reasoning_tokens?: number;
             /** @default false */
             is_partial?: boolean;
+        };
+        /**
+         * Block
+         * @description One piece of a message's content.
+         *
+         *     Attributes:
+         *         kind: `text`, `citation`, `transcript`, or the provider's type, such as `mcp_call`.
+         *         text: The values in it, one per line, without ids, signatures and encoded data.
+         */
+        Block: {
+            kind: string;
+            /** @default  */
+            text?: string;
         };
         /**
          * Step

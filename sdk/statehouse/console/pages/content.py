@@ -102,6 +102,7 @@ def _step_values(step: Step) -> Iterator[Any]:
 def _message_values(messages: Iterable[Message]) -> Iterator[Any]:
     for message in messages:
         yield from (*message.images, message.text, message.reasoning)
+        yield from (block.text for block in message.blocks)
         yield from (call.arguments for call in message.tool_calls)
 
 

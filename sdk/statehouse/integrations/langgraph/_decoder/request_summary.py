@@ -77,6 +77,7 @@ class CallSummary:
         all_differences: The same with all examples that were stored.
         comparisons: With the node's previous call, and with its last call of an earlier run.
         reply: The start of its reply and why that ended, if one was recorded.
+        failure: The type of its error, if it failed.
     """
 
     node: str
@@ -86,6 +87,7 @@ class CallSummary:
     all_differences: tuple[Line, ...] = ()
     comparisons: tuple[Comparison, ...] = ()
     reply: tuple[Line, ...] = ()
+    failure: tuple[Line, ...] = ()
 
 
 def has_answer(step: Step) -> bool:
@@ -137,12 +139,14 @@ def summary_of(call: RecordedCall, removals: Removals) -> CallSummary:
         all_differences=tuple(_differences(call, request, removals, is_full=True)),
         comparisons=_comparisons(call, request),
         reply=tuple(_reply_lines(call)),
+        failure=(Line("failed", _shortened(call.error, _WIDTH)),) if call.error else (),
     )
 
 
 def _reply_lines(call: RecordedCall) -> Iterator[Line]:
     for reply in call.replies():
-        yield Line("reply", _shortened(" ".join(reply.lines()), _REPLY_WIDTH))
+        text = " ".join(line.strip() for line in reply.lines(answer_first=True))
+        yield Line("partial" if reply.is_partial else "reply", _shortened(text, _REPLY_WIDTH))
         if reply.stop_reason:
             yield Line("stopped", _shortened(reply.stop_reason, _WIDTH))
 

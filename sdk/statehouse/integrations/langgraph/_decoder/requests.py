@@ -10,17 +10,28 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_text, plain
+from statehouse.conversations._formats.content import (
+    MALFORMED_ERRORS,
+    REASONING_BLOCKS,
+    as_text,
+    join_lines,
+    plain,
+)
 from statehouse.conversations._threads.last_answer import page_answer
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations.clients import for_both_clients
-from statehouse.conversations.model import Conversation, Message, Placeholder, Step
+from statehouse.conversations.model import TEXT_BLOCK, Conversation, Message, Placeholder, Step
 from statehouse.errors import LostValueError, TrimmedError
+from statehouse.integrations.langgraph._decoder.blocks import TRANSCRIPT_BLOCK
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._format.layout import REQUESTS, unpack_records
 from statehouse.integrations.langgraph._format.requests import (
+    BLOCKED,
     DIFFERENCE_KINDS,
+    FAILURE,
+    IMAGE_SIZE,
+    INTERRUPTED,
     REBUILT_CHARS_MAX,
     REPLY,
     REPLY_BLOCK,
@@ -50,6 +61,7 @@ _REASONS: Final = {
     "malformed": "it is malformed",
     "unsupported": "it has a serializer of its own; pass that serde to read_requests() to read it",
 }
+_ANSWER_BLOCKS: Final = (TEXT_BLOCK, TRANSCRIPT_BLOCK)
 _NOT_STORED: Final = "it was too large, or could not be serialized"
 _BASE_IS_GONE: Final = "it builds on an earlier record, which was erased or deleted"
 
@@ -97,7 +109,13 @@ class ModelRequest(Model):
 
 def _content_lines(message: Message) -> list[str]:
     lines = [f"reasoning: {line}" for line in message.reasoning.splitlines()]
-    lines += message.text.splitlines()
+    if not message.blocks:
+        lines += message.text.splitlines()
+    for block in message.blocks:
+        if block.kind == TEXT_BLOCK:
+            lines += block.text.splitlines()
+        else:
+            lines += [f"[{block.kind}]", *(f"  {line}" for line in block.text.splitlines())]
     return lines + [f"calls {call}" for call in message.tool_calls]
 
 
@@ -118,12 +136,38 @@ class Reply:
         """Why it ended, such as `length`, or "" if the model's class does not say."""
         return as_text(self.fields.get(STOP_REASON))
 
-    def lines(self) -> list[str]:
-        """Return the reply as text."""
+    @property
+    def is_partial(self) -> bool:
+        """Whether it is what had arrived when its stream broke off."""
+        return self.stop_reason.startswith(INTERRUPTED)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has nothing but reasoning."""
+        message = self.message
+        has_blocks = any(block.kind not in REASONING_BLOCKS for block in message.blocks)
+        return not (message.text.strip() or message.tool_calls or has_blocks)
+
+    def lines(self, *, answer_first: bool = False) -> list[str]:
+        """Return the reply as text. `answer_first` puts the reasoning and the other blocks last."""
         valid = message_of(self.fields | {"invalid_tool_calls": []})
         invalid_calls = self.message.tool_calls[len(valid.tool_calls) :]
-        lines = _content_lines(valid) + [f"invalid call: {call}" for call in invalid_calls]
-        return lines or ["(empty)"]
+        answer, rest = split_answer(valid) if answer_first else (valid, Message("assistant"))
+        lines = _content_lines(answer) + [f"invalid call: {call}" for call in invalid_calls]
+        lines += _content_lines(rest)
+        lines += [f"not recorded: {size}" for size in IMAGE_SIZE.findall(as_text(self.fields))]
+        return lines or ["(no reply)" if self.stop_reason.startswith(BLOCKED) else "(empty)"]
+
+
+def split_answer(message: Message) -> tuple[Message, Message]:
+    """Return what a model said and called, and then its reasoning and its other blocks."""
+    said = tuple(block for block in message.blocks if block.kind in _ANSWER_BLOCKS)
+    others = tuple(block for block in message.blocks if block.kind not in _ANSWER_BLOCKS)
+    text = join_lines(block.text for block in said) if message.blocks else message.text
+    return (
+        replace(message, text=text, reasoning="", blocks=()),
+        Message(message.role, reasoning=message.reasoning, blocks=others),
+    )
 
 
 def tool_name(tool: Mapping[str, Any]) -> str:
@@ -160,6 +204,11 @@ class RecordedCall:
     previous: RecordedCall | None = None
     previous_run: RecordedCall | None = None
 
+    @property
+    def error(self) -> str:
+        """The type of the error that it raised, or "". A record of 0.14.0 never has one."""
+        return next((part.text for part in self.parts if part.kind == FAILURE), "")
+
     def request(self) -> ModelRequest:
         """Decode the request.
 
@@ -186,12 +235,17 @@ class RecordedCall:
         lines, replies = self.request().lines(), self.replies()
         for reply in replies:
             reason = f", stop reason: {reply.stop_reason}" if reply.stop_reason else ""
-            lines += ["", f"[reply{reason}]", *reply.lines()]
+            heading = "partial reply" if reply.is_partial else "reply"
+            lines += ["", f"[{heading}{reason}]", *reply.lines()]
+        # The stop reason of a partial reply names the error already.
+        if self.error and not any(reply.is_partial for reply in replies):
+            return [*lines, "", f"[the call failed with {self.error}]"]
         return lines if replies else [*lines, "", "[no reply was recorded]"]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the same as JSON-compatible data."""
-        return self.request().to_dict() | {"replies": [reply.fields for reply in self.replies()]}
+        replies = [reply.fields for reply in self.replies()]
+        return self.request().to_dict() | {"replies": replies, "error": self.error or None}
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from statehouse.conversations._formats.content import (
 )
 from statehouse.conversations._formats.images import images_of
 from statehouse.conversations.model import Message, Placeholder, Role
+from statehouse.integrations.langgraph._decoder.blocks import blocks_of
 from statehouse.integrations.langgraph._format.layout import PLAIN_JSON, SERIALIZED_LIST, Serialized
 
 TRANSCRIPT: Final = "__transcript__"
@@ -205,6 +206,9 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
     usage, billing = langchain_usage(fields)
     extras = as_dict(fields.get("additional_kwargs"))
     role = role_of(kind.removesuffix("MessageChunk").lower())
+    tool_calls = tuple(_tool_call(call) for call in map(as_dict, calls))
+    may_have_blocks = isinstance(content, list) or extras
+    call_ids = [call.id for call in tool_calls]
     return Message(
         role=role,
         shown_text=_shown_text(role, content),
@@ -213,7 +217,7 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         artifact=as_text(fields.get("artifact")),
         id=as_text(fields.get("id")),
         name=as_text(fields.get("name")),
-        tool_calls=tuple(_tool_call(call) for call in map(as_dict, calls)),
+        tool_calls=tool_calls,
         tool_call_id=as_text(fields.get("tool_call_id")),
         is_error=fields.get("status") == "error",
         # LangChain's SummarizationMiddleware writes its summary in the user's role.
@@ -222,6 +226,7 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         model=as_text(response.get("model_name") or response.get("model")),
         usage=usage,
         billing=billing,
+        blocks=blocks_of(content, extras, call_ids) if may_have_blocks else (),
     )
 
 

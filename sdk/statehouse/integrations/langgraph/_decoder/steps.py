@@ -743,7 +743,7 @@ def _is_unreadable(message: Message) -> bool:
 def _fingerprint(message: Message, message_id: str | None = None) -> str:
     message_id = message.id if message_id is None else message_id
     content = message.text, message.reasoning, message.tool_calls, message.tool_call_id
-    return repr((message_id, message.role, message.name, message.is_error, content))
+    return repr((message_id, message.role, message.name, message.is_error, content, message.blocks))
 
 
 def _in_running_order(attempts: Sequence[Task]) -> list[Task]:

@@ -17,8 +17,8 @@ A stored call lists its parts as *edits*, each in one of three forms:
 Each item of `lines` is either `[start, count]`, for consecutive lines of that earlier text, or new
 text. So a prompt that differs from the last one in the time of day costs one line.
 
-A call's last parts are the model's reply. They have kinds of their own, which readers of 0.13.0
-skip. The node's next request usually repeats the reply, and makes a long text from those lines.
+A call's last parts are the model's reply and any failure. They have kinds of their own, which older
+readers skip. The next request usually repeats the reply, and makes a long text from those lines.
 
 A new chain begins when the last one has outgrown its largest request. So storage grows linearly,
 and reading a request costs a small multiple of its size. The random suffixes keep concurrent
@@ -49,9 +49,15 @@ REPLY: Final = "reply"
 REPLY_BLOCK: Final = "reply block"
 """The kinds of a reply's parts, which are otherwise like a `message` and a `block`."""
 STOP_REASON: Final = "stop_reason"
-"""In the head of a reply: why it ended, in the provider's words or as `INTERRUPTED`."""
+"""In the head of a reply: why it ended, in the provider's words, `INTERRUPTED` or `BLOCKED`."""
 INTERRUPTED: Final = "interrupted by "
-"""Followed by the type of the error that ended a stream."""
+"""Followed by the type of the error that ended a stream. The reply is then partial."""
+BLOCKED: Final = "prompt blocked: "
+"""Followed by the provider's reason for giving the request to no model."""
+FAILURE: Final = "failure"
+"""The kind of the part whose text is the type of the error that a call raised."""
+IMAGE_SIZE: Final = re.compile(r"<image of [0-9]+ bytes>")
+"""In a reply, this stands for the data of a generated image. The next request has that data."""
 
 WITHHELD: Final = "<withheld>"
 """Stands for the value of a setting that may be a credential."""
@@ -77,7 +83,8 @@ class Part(NamedTuple):
     """One piece of a request or a reply, or an example of how the request differs from its thread.
 
     Attributes:
-        kind: `settings`, `tool`, `message`, `block`, `REPLY`, `REPLY_BLOCK`, or a `DifferenceKind`.
+        kind: `settings`, `tool`, `message`, `block`, `REPLY`, `REPLY_BLOCK`, `FAILURE`, or a
+            `DifferenceKind`.
         head: All except the text, as JSON. For `added`, it is the message's position in the
             request, and for `changed`, what the thread has. For `not sent`, see `WHOLE_CHAT`.
         text: The text of a message or a block, or the start of a message that differs.

@@ -20,7 +20,7 @@ from statehouse.integrations.langgraph._runtime.pending_calls import ModelCall, 
 from statehouse.integrations.langgraph._runtime.recorded_reads import stored_task
 from statehouse.integrations.langgraph._runtime.request_comparison import compare, thread_of
 from statehouse.integrations.langgraph._runtime.request_parts import (
-    failed_reply_parts,
+    failed_call_parts,
     reply_parts,
     request_parts,
 )
@@ -68,20 +68,26 @@ class _Handler(BaseCallbackHandler):
             pending.add(call)
             self._awaiting_reply[call.run_id] = pending
 
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
+        """Keep a chunk. If the stream within an `invoke` breaks off, LangChain drops its own."""
+        pending = self._awaiting_reply.get(run_id)
+        if pending is not None and chunk is not None:
+            pending.chunks.setdefault(run_id, []).append(chunk)
+
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
-        self._end_call(run_id, lambda: reply_parts(response))
+        self._end_call(run_id, lambda _: reply_parts(response))
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **given: Any) -> None:
-        response = given.get("response")
-        self._end_call(run_id, lambda: failed_reply_parts(response, error) if response else [])
+        response = given.get("response") or LLMResult(generations=[])
+        self._end_call(run_id, lambda chunks: failed_call_parts(error, response, chunks))
 
-    def _end_call(self, run_id: UUID, reply: Callable[[], list[Part]]) -> None:
+    def _end_call(self, run_id: UUID, reply: Callable[[list[Any]], list[Part]]) -> None:
         """Copy a reply at once, because the application may go on to edit the message."""
         pending = self._awaiting_reply.pop(run_id, None)
         if pending is None:
             return
         try:
-            pending.add_reply(run_id, reply())
+            pending.add_reply(run_id, reply(pending.chunks.pop(run_id, [])))
         except Exception as error:  # A message can hold any object.
             warn_of_dropped_record(type(error).__name__)
 

@@ -5,16 +5,20 @@ its name is on a list, and otherwise only the name is.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage
-from langchain_core.outputs import ChatGeneration, LLMResult
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
+from langchain_core.outputs.chat_generation import merge_chat_generation_chunks
 from langchain_core.tools import BaseTool
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from pydantic import BaseModel
 
 from statehouse.integrations.langgraph._format.requests import (
+    BLOCKED,
+    FAILURE,
     INTERRUPTED,
     REPLY,
     REPLY_BLOCK,
@@ -22,6 +26,7 @@ from statehouse.integrations.langgraph._format.requests import (
     WITHHELD,
     Part,
 )
+from statehouse.integrations.langgraph._runtime.generated_images import without_image_data
 
 _SAFE_SETTINGS: Final = frozenset(
     # Sampling.
@@ -79,6 +84,8 @@ _ORIGIN_FIELDS: Final = ("id", "model_provider", "output_version")
 _REPLY_FIELDS: Final = ("tool_calls", "invalid_tool_calls", "additional_kwargs")
 _STOP_REASON_FIELDS: Final = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
 """As OpenAI and Google, Anthropic, Bedrock, Ollama, and OpenAI's Responses API name it."""
+_BLOCKED_CODES: Final = ("content_filter", "content_policy_violation", "invalid_prompt")
+"""OpenAI and Azure reject a prompt with these codes. Any other code could quote a credential."""
 
 
 def request_parts(
@@ -109,23 +116,40 @@ def reply_parts(response: LLMResult) -> list[Part]:
     return parts
 
 
-def failed_reply_parts(response: LLMResult, error: BaseException) -> list[Part]:
-    """Return the parts of what a model had replied before its call failed.
+def failed_call_parts(
+    error: BaseException, response: LLMResult, chunks: Sequence[ChatGenerationChunk]
+) -> list[Part]:
+    """Return the parts of what a model had replied before its call failed, and of that failure.
 
-    `response` has the chunks that were streamed so far, or the provider's HTTP response. The
-    headers and the message of an error can quote a credential, so neither is stored.
+    `response` has the provider's HTTP response, if there was one, and `chunks` what was streamed.
+    The headers and the message of an error can quote a credential, so neither is stored.
     """
+    error_type = type(error).__name__
+    reply = _reply_in_error(response) or _partial_reply(chunks, error_type)
+    return [*reply, Part(FAILURE, "{}", error_type)]
+
+
+def _reply_in_error(response: LLMResult) -> list[Part]:
+    """OpenAI's client validates structured output itself, so that a bad reply fails the call."""
     for choice in _choices(response):
-        message = choice.message
-        if message.content or any(vars(message).get(name) for name in _REPLY_FIELDS):
-            return list(_choice_parts(message, INTERRUPTED + type(error).__name__))
-        # OpenAI's client validates structured output itself, so that a bad reply fails the call.
-        body = message.response_metadata.get("body", {})
+        body = choice.message.response_metadata.get("body", {})
         match body:
             case {"choices": [{"message": {"content": str(text)}} as first, *_]}:
                 return list(_choice_parts(AIMessage(text), _stop_reason(first)))
             case {"output": [*_, {"content": [{"text": str(text)}]}]}:
                 return list(_choice_parts(AIMessage(text), _stop_reason(body)))
+            case {"error": {"code": str(code)}} if code in _BLOCKED_CODES:
+                return list(_choice_parts(AIMessage(""), BLOCKED + code))
+    return []
+
+
+def _partial_reply(chunks: Sequence[ChatGenerationChunk], error_type: str) -> list[Part]:
+    # Chunks that cannot be merged may be the very reason why the call failed.
+    with suppress(TypeError, ValueError):
+        merged = merge_chat_generation_chunks(list(chunks))
+        fields = vars(merged.message) if merged else {}
+        if merged and any(fields.get(name) for name in ("content", *_REPLY_FIELDS)):
+            return list(_choice_parts(merged.message, INTERRUPTED + error_type))
     return []
 
 
@@ -138,15 +162,21 @@ def _stop_reason(metadata: Mapping[str, Any]) -> str:
     match metadata.get("incomplete_details"):
         case {"reason": str(reason)}:  # The Responses API's status is then only "incomplete".
             return reason
+    match metadata.get("prompt_feedback"):
+        case {"block_reason": str(reason)} if reason != "BLOCKED_REASON_UNSPECIFIED":  # Gemini
+            return BLOCKED + reason
     reasons = (metadata.get(name) for name in _STOP_REASON_FIELDS)
     return next((reason for reason in reasons if reason and isinstance(reason, str)), "")
 
 
 def _choice_parts(message: BaseMessage, stop_reason: str) -> Iterator[Part]:
     fields = vars(message)
-    head = {"type": "ai", STOP_REASON: stop_reason}
+    head: dict[str, Any] = {"type": "ai", STOP_REASON: stop_reason}
     head.update((name, fields[name]) for name in _REPLY_FIELDS if fields.get(name))
-    return _content_parts(head, message.content, REPLY, REPLY_BLOCK)
+    extras = message.additional_kwargs
+    if outputs := extras.get("tool_outputs"):  # OpenAI's blocks, with `output_version="v0"`.
+        head["additional_kwargs"] = extras | {"tool_outputs": without_image_data(outputs)}
+    return _content_parts(head, without_image_data(message.content), REPLY, REPLY_BLOCK)
 
 
 def _settings(serialized: Mapping[str, Any], parameters: Mapping[str, Any]) -> dict[str, Any]:

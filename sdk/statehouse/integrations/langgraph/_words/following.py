@@ -21,18 +21,20 @@ from statehouse.integrations.langgraph._decoder.requests import (
     RecordedCall,
     StepRecords,
     has_records,
+    split_answer,
     steps_by_end,
 )
 from statehouse.integrations.langgraph._decoder.steps import CALLED_TASK
 from statehouse.integrations.langgraph._words.matching import (
     INTERRUPT_ANSWER,
-    REPLY_REASONING,
     USER_MESSAGE,
     Matcher,
+    part_beside_answer,
     unreadable_parts,
 )
 from statehouse.integrations.langgraph._words.model import (
     LOSSES,
+    REASONING,
     Finding,
     FollowedWords,
     Passage,
@@ -199,19 +201,21 @@ class _CallFollower:
         except LostValueError as error:
             self.problems[str(error)] += 1
             return finding
-        finding = replace(finding, given="yes" if passage else "no", passage=passage)
+        finding = replace(
+            finding, given="yes" if passage else "no", passage=passage, error=call.error
+        )
         replies = call.replies()
         if not replies:
             return finding
         in_reply = self._matcher.in_replies(replies)
+        only_in = part_beside_answer(in_reply)
         return replace(
             finding,
-            # A model that only thought of the words has left them out.
-            reply_had_words=in_reply is not None and in_reply.place != REPLY_REASONING,
+            # A model that only thought of the words, or only looked them up, has left them out.
+            reply_had_words=in_reply is not None and not only_in,
             reply=in_reply,
-            is_reply_empty=not any(
-                reply.message.text.strip() or reply.message.tool_calls for reply in replies
-            ),
+            only_in=only_in,
+            is_reply_empty=all(reply.is_empty for reply in replies),
             stop_reason=replies[0].stop_reason,
         )
 
@@ -250,7 +254,7 @@ def _with_early_calls_marked(findings: list[Finding], steps: Sequence[Step]) -> 
     early = _before_the_words(findings)
     first = findings[len(early)] if len(early) < len(findings) else None
     if first is not None and first.kind == "first seen":
-        if first.passage and first.passage.place in (USER_MESSAGE, INTERRUPT_ANSWER):
+        if first.passage and first.passage.place.endswith((USER_MESSAGE, INTERRUPT_ANSWER)):
             # What a person wrote is listed with a step's result, but the step had it when it began.
             # For example, a run with `durability="exit"` is one step, with the question and calls.
             informed = _findings_within(first.step, early)
@@ -268,7 +272,7 @@ def _with_early_calls_marked(findings: list[Finding], steps: Sequence[Step]) -> 
 def _after_first_reply(findings: Sequence[Finding], steps: Sequence[Step]) -> list[Finding]:
     """Return the findings after the first reply that had the words, except in parallel tasks."""
     for index, finding in enumerate(findings):
-        if finding.reply_had_words:
+        if finding.reply and finding.only_in != REASONING:
             parallel = {id(step) for step in steps_by_end(parallel_tasks(steps, finding.step))}
             return [later for later in findings[index + 1 :] if id(later.step) not in parallel]
     return []
@@ -290,7 +294,8 @@ def _findings_within(task: Step, findings: Sequence[Finding]) -> list[Finding]:
 
 def _start_of_result(step: Step) -> Passage | None:
     """Return the start of a step's error, of its answer, or else of the longest thing it wrote."""
-    answers = [item.text for item in step.messages if item.role == "assistant" and item.text]
+    replies = [item for item in step.messages if item.role == "assistant"]
+    answers = [text for item in replies if (text := split_answer(item)[0].text)]
     texts = [step.error] if step.error else answers or sorted(step.lines(None), key=len)
     if not texts:
         return None

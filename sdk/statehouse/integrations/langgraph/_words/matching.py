@@ -1,33 +1,35 @@
 """Looks for the words in messages, values and requests, by the rule of the search of threads."""
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from statehouse.conversations._files import file_text, files_in, without_files
-from statehouse.conversations._formats.content import as_list
+from statehouse.conversations._formats.content import REASONING_BLOCKS, join_lines
 from statehouse.conversations._threads.text_search import (
     Excerpt,
     TextQuery,
     text_of_message,
     text_of_value,
 )
-from statehouse.conversations.model import Message, Placeholder, Step
-from statehouse.integrations.langgraph._decoder.requests import RecordedCall, Reply, tool_name
+from statehouse.conversations.model import TEXT_BLOCK, Message, Placeholder, Step
+from statehouse.integrations.langgraph._decoder.blocks import TRANSCRIPT_BLOCK, without_encoded_data
+from statehouse.integrations.langgraph._decoder.requests import (
+    RecordedCall,
+    Reply,
+    split_answer,
+    tool_name,
+)
 from statehouse.integrations.langgraph._decoder.serialization import message_of
 from statehouse.integrations.langgraph._format.requests import Part
-from statehouse.integrations.langgraph._words.model import Passage
+from statehouse.integrations.langgraph._words.model import REASONING, Passage
 
 INTERRUPT_ANSWER: Final = "answer to an interrupt"
 USER_MESSAGE: Final = "user message"
-REPLY_REASONING: Final = "model's reasoning"
 
-_ENCODING_FIELDS: Final = frozenset(
-    {"id", "tool_use_id", "call_id", "type", "index", "signature", "base64", "image_url"}
-    | {"mime_type", "media_type", "cache_control", "encrypted_content", "file_data", "input_audio"}
-)
-"""The fields of a content block that identify or encode it. A short word occurs in any image."""
+_REPLY: Final = "model's reply"
+_SPOKEN_REPLY: Final = "transcript of the model's reply"
 _SETTINGS_WITH_TEXT: Final = frozenset(
     {"instructions", "response_format", "response_schema", "response_json_schema"}
     | {"text", "output_config", "output_format"}
@@ -63,16 +65,32 @@ class Matcher:
 
     def in_value(self, place: str, value: Any) -> Passage | None:
         """Search JSON-compatible data."""
-        return self.in_text(place, text_of_value(value))
+        return self.in_text(place, without_encoded_data(text_of_value(value)))
 
     def in_message(self, message: Message) -> Passage | None:
-        """Search a message, with its reasoning, its tool calls and its artifact.
+        """Search a message, with its blocks, its reasoning, its tool calls and its artifact."""
+        place = _place_of(message)
+        if not message.blocks:
+            return self._in_plain_message(place, message)
+        text = join_lines(block.text for block in message.blocks if block.kind == TEXT_BLOCK)
+        passages = [self._in_plain_message(place, replace(message, text=text))]
+        article = "an" if message.role == "assistant" else "a"
+        for block in message.blocks:
+            passages.append(self.in_text(f"{block.kind} block of {article} {place}", block.text))
+        # Each of the words may be in another block.
+        whole = replace(message, text=join_lines(block.text for block in message.blocks))
+        return best_of(passages) or self._in_plain_message(place, whole)
+
+    def _in_plain_message(self, place: str, message: Message) -> Passage | None:
+        """Search a message without its blocks.
 
         No model is given an artifact, and providers often drop earlier reasoning. So the place says
         so if only one of those has the words.
         """
-        place = _place_of(message)
         anywhere = self.in_text(place, text_of_message(message))
+        if anywhere is None and message.shown_text:
+            # A phrase may cross text blocks: a stream can begin a new one in the middle of a word.
+            return self.in_text(place, message.shown_text)
         if anywhere is None or not (message.artifact or message.reasoning):
             return anywhere
         return (
@@ -126,11 +144,20 @@ class Matcher:
         return best_of(passages)
 
     def in_replies(self, replies: Sequence[Reply]) -> Passage | None:
-        """Search the text and the tool calls of a call's replies, and else their reasoning."""
-        messages = [reply.message for reply in replies]
-        texts = [text_of_message(replace(message, reasoning="")) for message in messages]
-        return best_of(self.in_text("model's reply", text) for text in texts) or best_of(
-            self.in_text(REPLY_REASONING, message.reasoning) for message in messages
+        """Search what a call's replies said and called, else their blocks and their reasoning."""
+        in_answers: list[Passage | None] = []
+        others: list[tuple[str, str]] = []
+        for reply in replies:
+            answer, rest = split_answer(reply.message)
+            is_spoken = any(block.kind == TRANSCRIPT_BLOCK for block in reply.message.blocks)
+            place = _SPOKEN_REPLY if is_spoken else _REPLY
+            in_answers.append(self._in_plain_message(place, answer))
+            for block in rest.blocks:
+                is_reasoning = block.kind in REASONING_BLOCKS
+                others.append((REASONING if is_reasoning else f"{block.kind} block", block.text))
+            others.append((REASONING, rest.reasoning))
+        return best_of(in_answers) or best_of(
+            self.in_text(f"model's {part}", text) for part, text in others
         )
 
     def _in_piece(self, settings: Part, piece: tuple[Part, ...]) -> Passage | None:
@@ -141,10 +168,7 @@ class Matcher:
             return self.in_value(f"definition of the tool {tool_name(tool)}", tool)
         if request.messages:
             (fields,) = request.messages
-            message = message_of(fields)
-            # The thread shows a document or a search result only by its type, but a model reads it.
-            blocks = "\n".join(_texts_in(as_list(fields["content"])))
-            return self.in_message(message) or self.in_text(_place_of(message), blocks)
+            return self.in_message(message_of(fields))
         return best_of(
             self.in_value(f"setting {name}", value)
             for name, value in request.settings.items()
@@ -155,6 +179,13 @@ class Matcher:
 def best_of(passages: Iterable[Passage | None]) -> Passage | None:
     """Return the first passage in which the words stand together, or else the first of all."""
     return min(filter(None, passages), key=lambda passage: passage.is_scattered, default=None)
+
+
+def part_beside_answer(passage: Passage | None) -> str:
+    """Name the part that `in_replies` found, such as `mcp_call block`. "" if it is the answer."""
+    if passage is None or passage.place in (_REPLY, _SPOKEN_REPLY):
+        return ""
+    return passage.place.removeprefix("model's ")
 
 
 def unreadable_parts(step: Step) -> set[str]:
@@ -209,19 +240,3 @@ def _pieces_of(parts: Sequence[Part]) -> list[tuple[Part, ...]]:
         elif part.kind in ("tool", "settings"):
             others.append((part,))
     return messages + others
-
-
-def _texts_in(value: Any) -> Iterator[str]:
-    """Yield the texts in content blocks, without embedded binary data."""
-    match value:
-        case {"type": "base64"} | {"source_type": "base64"} | {"type": "image" | "media"}:
-            return
-        case str():
-            yield value
-        case list():
-            for item in value:
-                yield from _texts_in(item)
-        case dict():
-            for name, item in value.items():
-                if name not in _ENCODING_FIELDS:
-                    yield from _texts_in(item)

@@ -20,6 +20,7 @@ Kind = Literal[
     "last step",
 ]
 LOSSES: Final[frozenset[Kind]] = frozenset({"removed", "not returned", "overwritten"})
+REASONING: Final = "reasoning"
 Given = Literal["yes", "no", "not recorded"]
 
 
@@ -95,8 +96,10 @@ class Finding:
         number: A call's position among the listed ones, from 1.
         given: Whether a call's request had the words.
         reply_had_words: Whether its reply's text or tool calls had them. None if none is recorded.
-        reply: Where the reply had them, or else where its reasoning did.
-        is_reply_empty: Whether the reply had neither text nor tool calls.
+        reply: Where the reply had them, or else where one of its other parts did.
+        only_in: That other part, such as `REASONING` or `mcp_call block`. Otherwise "".
+        is_reply_empty: Whether the reply had nothing but reasoning.
+        error: The type of the error that the call raised, if it failed.
         stop_reason: Why the reply ended, if that is known.
         result_had_words: If the request or the reply had them, whether the result of its step did.
             None if unknown.
@@ -115,7 +118,9 @@ class Finding:
     given: Given | None = None
     reply_had_words: bool | None = None
     reply: Passage | None = None
+    only_in: str = ""
     is_reply_empty: bool = False
+    error: str = ""
     stop_reason: str = ""
     result_had_words: bool | None = None
     result: Passage | None = None
@@ -148,6 +153,7 @@ class Finding:
             fields["reply_had_words"] = self.reply_had_words
             fields["reply"] = self.reply.to_dict() if self.reply else None
             fields["stop_reason"] = self.stop_reason
+            fields["error"] = self.error or None
             fields["result_had_words"] = self.result_had_words
             fields["result"] = self.result.to_dict() if self.result else None
         return fields

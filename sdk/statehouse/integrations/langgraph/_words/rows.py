@@ -6,8 +6,14 @@ from typing import Final
 
 from statehouse.conversations.model import Step
 from statehouse.integrations.langgraph._decoder.steps import is_separate_input
-from statehouse.integrations.langgraph._format.requests import INTERRUPTED
-from statehouse.integrations.langgraph._words.model import LOSSES, Finding, MemoryWrite, Passage
+from statehouse.integrations.langgraph._format.requests import BLOCKED, INTERRUPTED
+from statehouse.integrations.langgraph._words.model import (
+    LOSSES,
+    REASONING,
+    Finding,
+    MemoryWrite,
+    Passage,
+)
 
 SCREEN_ROWS: Final = 14
 SCATTERED: Final = 'the other words are elsewhere in this text; put a "phrase" in quotes'
@@ -85,7 +91,7 @@ def _likeness(finding: Finding) -> Hashable:
     # Only losses differ by their place: each turn may see the words in a new version of a memory.
     place = finding.passage.place if finding.passage and finding.kind in LOSSES else ""
     verdict = finding.given, finding.result_had_words, finding.is_too_early
-    return finding.kind, finding.node, place, verdict, _of_reply(finding)
+    return finding.kind, finding.node, place, verdict, _of_reply(finding), _failure(finding)
 
 
 def _row(group: Sequence[Finding]) -> Row:
@@ -122,6 +128,22 @@ def _call_numbers(calls: Sequence[Finding]) -> str:
     return f"{len(calls):,} of the calls {first:,} to {last:,}"
 
 
+def _failure(finding: Finding) -> str:
+    """Describe a call that gave its step no whole reply. That step's result then proves nothing."""
+    if finding.stop_reason.startswith(BLOCKED):
+        return f"the provider blocked the prompt ({finding.stop_reason.removeprefix(BLOCKED)})"
+    if not finding.error:
+        return ""
+    reply = _of_reply(finding)
+    if not reply:
+        return f"the call failed with {finding.error}"
+    if finding.stop_reason.startswith(INTERRUPTED):  # That names the error.
+        return reply
+    if finding.step.status == "failed":  # The step's own row names it.
+        return ""
+    return f"{reply}, and then the call failed with {finding.error}"
+
+
 def _of_reply(finding: Finding) -> str:
     """Say whether a call's reply had the words. "" if that is unknown, or they never reached it."""
     if finding.reply_had_words is None or not finding.call_had_words:
@@ -129,6 +151,8 @@ def _of_reply(finding: Finding) -> str:
     remarks = []
     if finding.reply_had_words:
         verdict = "had them"
+    elif finding.only_in not in ("", REASONING):
+        verdict = f"had them in its {finding.only_in} and not in its text"
     elif finding.stop_reason.startswith(INTERRUPTED):  # The application may have stopped reading.
         return f"the model's reply was {finding.stop_reason} before it had them"
     else:
@@ -142,6 +166,8 @@ def _of_reply(finding: Finding) -> str:
 
 def _outcome(finding: Finding, step_count: int) -> str:
     """Say what had the words after a finding's step."""
+    if failure := _failure(finding):
+        return failure
     result = "the step's result" if step_count == 1 else "their steps' results"
     reply = _of_reply(finding)
     if finding.result is not None:
@@ -150,7 +176,8 @@ def _outcome(finding: Finding, step_count: int) -> str:
             return f"{result} had them{place}"
         if finding.reply_had_words:
             return f"the model's reply and {result} had them{place}"
-        return f"{reply}, but {result} had them{place}"
+        is_passed_on = finding.only_in not in ("", REASONING)
+        return f"{reply}, {'and' if is_passed_on else 'but'} {result} had them{place}"
     if finding.reply_had_words and finding.result_had_words is False:
         if finding.is_given_later:
             # A record does not show whether the later call rewrote this reply, or only judged it.
