@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final
 from uuid import UUID
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import BaseMessage
@@ -42,6 +42,8 @@ class _Handler(BaseCallbackHandler):
 
         LangChain does not report the end of every call, so a strong reference could leak.
         """
+        self._chunks: dict[UUID, list[Any]] = {}
+        """What each running call has streamed. An entry goes with its call or with its run."""
 
     def on_chat_model_start(
         self, serialized: dict[str, Any], messages: list[list[BaseMessage]], **given: Any
@@ -67,12 +69,14 @@ class _Handler(BaseCallbackHandler):
                 warn_of_dropped_record(type(error).__name__)
             pending.add(call)
             self._awaiting_reply[call.run_id] = pending
+            self._chunks[call.run_id] = []
+            finalize(pending, self._chunks.pop, call.run_id, None)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         """Keep a chunk. If the stream within an `invoke` breaks off, LangChain drops its own."""
-        pending = self._awaiting_reply.get(run_id)
-        if pending is not None and chunk is not None:
-            pending.chunks.setdefault(run_id, []).append(chunk)
+        chunks = self._chunks.get(run_id)
+        if chunks is not None and chunk is not None:
+            chunks.append(chunk)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         self._end_call(run_id, lambda _: reply_parts(response))
@@ -87,7 +91,7 @@ class _Handler(BaseCallbackHandler):
         if pending is None:
             return
         try:
-            pending.add_reply(run_id, reply(pending.chunks.pop(run_id, [])))
+            pending.add_reply(run_id, reply(self._chunks.pop(run_id, [])))
         except Exception as error:  # A message can hold any object.
             warn_of_dropped_record(type(error).__name__)
 

@@ -7,7 +7,7 @@ committed by a later one, which may follow an erasure.
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from statehouse.integrations.langgraph._format.requests import Caller, CallLocation, Part, size_of
@@ -49,8 +49,6 @@ class PendingCalls:
         self._parts: dict[Part, Part] = {}
         """One copy of each part, because most of a request repeats the one before."""
         self._size_chars = 0
-        self.chunks: dict[UUID, list[Any]] = {}
-        """What each running call has streamed so far, by its `run_id`."""
         self.is_thread_marked = False
         """Whether a commit of the run has said in the thread's attributes that it has records."""
         self.before_run: dict[Caller, CallLocation | None] = {}
