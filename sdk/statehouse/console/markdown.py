@@ -16,6 +16,7 @@ from statehouse.console.formatting import TEXT_LENGTH_MAX
 from statehouse.console.markdown_budget import CHARACTERS_PER_STEP, count_steps
 from statehouse.conversations import Message
 from statehouse.conversations._formats.images import MARKER
+from statehouse.conversations.model import text_as_written
 
 IMAGES_SHOWN: Final = 10
 """Maximum number of images shown for one message."""
@@ -65,9 +66,10 @@ def excerpt(text: str) -> str:
 
 def without_image_markers(message: Message) -> str:
     """Return a message's text without the lines that stand for its images."""
+    text = text_as_written(message)
     if not message.images:
-        return message.text_as_written
-    return "\n".join(line for line in message.text_as_written.split("\n") if line != MARKER)
+        return text
+    return "\n".join(line for line in text.split("\n") if line != MARKER)
 
 
 def is_embedded_image(url: str) -> bool:

@@ -6,7 +6,11 @@ The replies are written by hand, in the shapes that the providers use.
 import asyncio
 import base64
 import json
+import operator
 import random
+from contextlib import closing
+from importlib.metadata import version as installed_version
+from typing import Annotated, TypedDict
 
 import pytest
 from langchain.agents import create_agent
@@ -14,9 +18,12 @@ from langchain.agents.middleware import ModelFallbackMiddleware
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langchain_google_genai import ChatGoogleGenerativeAI
+from langgraph.graph import START, StateGraph
+from packaging.version import Version
 from pydantic import BaseModel
 from statehouse.cli import main
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._decoder.blocks import without_encoded_data
 
 from statehouse import conversations
 from tests.frameworks.langgraph.requests.logging_provider import API_KEY, LoggingProvider
@@ -160,6 +167,24 @@ def test_encoded_data_and_labels_are_not_text(saver, follow):
     say(bot(saver, replying([*blocks, ANSWER])), "Is it safe?", "Really?")
     assert NOT_FOUND in follow()
     assert NOT_FOUND in follow("never_seen")
+
+
+@pytest.mark.parametrize("offset", [1, 127, 128, 129])
+def test_the_shortest_encoded_data_is_left_out_anywhere_in_prose(offset):
+    before = " " * offset
+    assert without_encoded_data(f"{before}{DATA[:256]} end") == f"{before} end"
+    assert without_encoded_data(f"{before}{DATA[:255]} end") == f"{before}{DATA[:255]} end"
+
+
+def test_a_request_is_recorded_if_the_state_has_a_files_bytes(statehouse, saver):
+    class State(TypedDict):
+        messages: Annotated[list, operator.add]  # It leaves a dict a dict.
+
+    document = {"type": "document", "document": {"name": "a", "source": {"bytes": b"%PDF"}}}
+    graph = StateGraph(State).add_edge(START, "node")
+    graph.add_node("node", lambda state: {"messages": [replying("Yes.").invoke(state["messages"])]})
+    say(graph.compile(checkpointer=saver), {"role": "user", "content": [document]})
+    assert len(recorded(statehouse)) == 1
 
 
 def test_a_reply_with_only_an_unknown_block_is_not_empty(saver, follow):
@@ -332,6 +357,8 @@ MODELS = {
 def test_a_stream_that_breaks_off_keeps_what_had_arrived(
     statehouse, saver, server, capsys, api, read
 ):
+    if read is seen_in_events and Version(installed_version("langgraph")).release >= (1, 4):
+        pytest.skip('LangGraph 1.4 removes stream_events(version="v3")')
     server.RequestHandlerClass, seen = _BreakingHandler, []
     with pytest.raises(Exception, match=r"(?i)connection") as raised:
         read(create_agent(MODELS[api](server), checkpointer=saver), seen)
@@ -352,6 +379,18 @@ def test_a_partial_reply_blames_nobody_and_is_hidden_and_erased(statehouse, save
     assert "Units from" in stored_records(statehouse)
     saver.delete_thread("t")
     assert stored_records(statehouse) == "[]"
+
+
+def test_a_stream_that_the_code_stops_reading_has_not_failed(saver, follow, capsys):
+    def node(state):
+        model = GenericFakeChatModel(messages=iter(["Harlow is closed."]))
+        with closing(model.stream(state["messages"])) as chunks:
+            next(chunks)
+        return {"messages": [AIMessage("All is well.")]}
+
+    say(graph_of(node, checkpointer=saver), FACT)
+    assert "GeneratorExit), but the step's result did not" in follow()
+    assert "failed" not in explain(capsys, "t")
 
 
 # -- Generated images

@@ -37,15 +37,27 @@ _ENCODED_TYPES: Final = ("base64", "image", "audio", "video", "media", "redacted
 """A block or a source of these types has encoded `data`. That of a `text` source is plain."""
 _ARGUMENT_FIELDS: Final = ("input", "args", "arguments")
 """What a model passed to a tool. An `id` or a `type` in there is something that it wrote."""
+_ENCODED_LENGTH_MIN: Final = 256
+_BASE64: Final = rf"(?<![\w+/-])[\w+/-]{{{_ENCODED_LENGTH_MIN},}}=*"
 _ENCODED_DATA: Final = re.compile(
-    rf"(?:data:[\w/+.-]+;base64,)?(?:{IMAGE_SIZE.pattern}|(?<![\w+/-])[\w+/-]{{256,}}=*)", re.ASCII
+    rf"(?:data:[\w/+.-]+;base64,)?(?:{IMAGE_SIZE.pattern}|{_BASE64})", re.ASCII
 )
 """Base64 in a field of any name. No word is that long, and any short word occurs in an image."""
 
 
 def without_encoded_data(text: str) -> str:
     """Return a text without the images, files and signatures that are embedded in it."""
-    return _ENCODED_DATA.sub("", text)
+    # The pattern is slow on prose, and every read of a thread decodes the pages that tools fetched.
+    if _may_have_base64(text) or IMAGE_SIZE.search(text):
+        return _ENCODED_DATA.sub("", text)
+    return text
+
+
+def _may_have_base64(text: str) -> bool:
+    """Cut a text into pieces of half the least length. Base64 fills one, which has no space."""
+    size = _ENCODED_LENGTH_MIN // 2
+    starts = range(0, len(text) - size + 1, size)
+    return any(" " not in text[start : start + size] for start in starts)
 
 
 def blocks_of(content: Any, extras: dict[str, Any], call_ids: Collection[str]) -> tuple[Block, ...]:
@@ -150,7 +162,7 @@ def _texts_in(value: Any) -> Iterator[str]:
                     yield without_encoded_data(as_text(item))
                 elif _may_hold_text(value, name):
                     yield from _texts_in(item)
-        case _:
+        case str() | int() | float():  # A running graph's message may also hold a file's bytes.
             yield without_encoded_data(as_text(value))
 
 

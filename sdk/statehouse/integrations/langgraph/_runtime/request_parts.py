@@ -126,6 +126,8 @@ def failed_call_parts(
     """
     error_type = type(error).__name__
     reply = _reply_in_error(response) or _partial_reply(chunks, error_type)
+    if reply and isinstance(error, GeneratorExit):
+        return reply  # Nothing failed: the application stopped reading.
     return [*reply, Part(FAILURE, "{}", error_type)]
 
 
