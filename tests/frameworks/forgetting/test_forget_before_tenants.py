@@ -5,14 +5,16 @@ from datetime import UTC, datetime
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.cli.main import cli
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import ForgetIncompleteError, _expiry, forget
 from statehouse.forgetting._customer import procedure
 from statehouse.forgetting._customer.model import Request
 from statehouse.integrations._base.memory_files import MEMORY_FILES
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Statehouse
 from tests.frameworks.support.forget_support import recipe
@@ -89,19 +91,34 @@ def test_a_chat_and_memory_files_are_proposed_too(client):
     assert not forget(client, **ACME_7, dry_run=True).selected
 
 
-def test_the_nightly_job_passes_the_decisions(client):
+@pytest.fixture
+def forget_pending():
     scope = {"forgetting": sys.modules["statehouse.forgetting"]}
     exec(recipe("docs/sdk/erasure.md", "def forget_pending").partition("\npending = [")[0], scope)
+    return scope["forget_pending"]
+
+
+def test_the_nightly_job_erases_only_that_tenants_memories(client, forget_pending):
+    store = StatehouseStore(client)
+    namespaces = [("memories", "7"), ("memories", "acme", "7"), ("memories", "globex", "7")]
+    for namespace in namespaces:
+        store.put(namespace, "home", {"text": "Porto"})
+    say(client, "new", user_id="7", tenant="acme")
+    forget_pending(client, [{"id": 1, "user_id": "7", "tenant": "acme", "email": "7@example.com"}])
+    assert [bool(store.get(namespace, "home")) for namespace in namespaces] == [True, False, True]
+
+
+def test_the_nightly_job_passes_the_decisions(client, forget_pending):
     pending = []
     for user in ("7", "8"):
         say(client, f"old-{user}", user_id=user)
         request = {"id": 1, "user_id": user, "email": f"{user}@example.com"}
-        pending += [request | {"metadata": {"tenant": tenant}} for tenant in ("acme", "globex")]
+        pending += [request | {"tenant": tenant} for tenant in ("acme", "globex")]
     say(client, "new", user_id="7", tenant="acme")
-    assert scope["forget_pending"](client, pending) == pending
+    assert forget_pending(client, pending) == pending
     for request, decision in zip(pending, ["erase", "keep", "keep", "keep"], strict=True):
         request[decision] = [f"old-{request['user_id']}"]
-    assert scope["forget_pending"](client, pending) == []
+    assert forget_pending(client, pending) == []
     assert stored(client, "old-7", "old-8", "new") == ["old-8"]
 
 
@@ -112,3 +129,13 @@ def test_expire_spares_it(client):
     plan = _expiry.preview(client, datetime.now(UTC), thread_filter, print)
     assert [thread.agent_id for thread in plan.threads] == ["new"]
     assert [(thread.agent_id, why) for thread, why in plan.spared] == [("old", "missing-metadata")]
+
+
+def test_expire_says_why_and_succeeds(url, client):
+    say(client, "old", user_id="7")
+    variables = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": client.namespace}
+    arguments = ["expire", "--idle", "0s", "tenant=acme", "user_id=7", "--yes"]
+    result = CliRunner().invoke(cli, arguments, env=variables)
+    assert result.exit_code == 0, result.output
+    assert "never had" in result.output
+    assert StatehouseSaver(client).get_tuple({"configurable": {"thread_id": "old"}})

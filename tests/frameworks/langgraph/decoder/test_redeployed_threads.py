@@ -1,6 +1,8 @@
 """What the tools say about a thread that an older LangGraph or another serializer has written."""
 
 import json
+import re
+import sys
 import zlib
 from itertools import chain
 from typing import Annotated, TypedDict
@@ -17,6 +19,7 @@ from statehouse.cli.main import cli
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Statehouse, conversations
+from tests.frameworks.langgraph.oldest_support import OLDEST, run_with
 from tests.frameworks.support.release_support import encrypting
 
 THREAD = {"configurable": {"thread_id": "t"}}
@@ -106,6 +109,15 @@ def test_an_old_update_is_in_the_history_once(client, statehousectl, name, frequ
         assert [message["content"] for message in exported["messages"]] == texts
 
 
+def test_an_update_by_the_oldest_langgraph_is_in_the_history(url, client):
+    """The other tests imitate that version."""
+    result = run_with({"langgraph": OLDEST["langgraph"]}, __file__, url, client.namespace)
+    assert result.returncode == 0, result.stderr
+    ask(bot(StatehouseSaver(client), "chat", delta()), "chat", 2)
+    texts = [message.text for message in conversations.chat_history(client, "t").messages]
+    assert texts == ["question 1", "answer 1", "a reply", "question 2", "answer 2"]
+
+
 @pytest.mark.parametrize("name", ["messages", "chat"])
 def test_an_old_fork_is_exported(client, statehousectl, name):
     app = bot(OlderSaver(client), name, delta())
@@ -143,9 +155,22 @@ def test_explain_says_that_later_turns_are_unreadable(
     readable = statehousectl("explain", "t")
     assert ("answer 1" in readable.stdout, readable.stderr) == (True, "")
     for number in (2, 3):
+        before_turn = client.head().commit_ts
         ask(bot(StatehouseSaver(client, serde=serde), name, channel), name, number, durability)
         result = statehousectl("explain", "t")
         assert "The latest turn cannot be read" in result.stderr
-        assert f"commit {client.get_state('t', 'langgraph/newest/').commit_ts} " in result.stdout
+        # A task's writes and its step's checkpoint are committed in either order.
+        assert int(re.search(r"by commit (\d+)", result.stdout)[1]) > before_turn
         assert "question 1" not in result.stdout
         assert "answer 1" not in result.stdout
+
+
+def main(url, namespace):
+    with StatehouseSaver(url, namespace=namespace) as saver:
+        app = bot(saver, "chat", delta())
+        ask(app, "chat", 1)
+        reply(app, "chat")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,14 +1,17 @@
 """A turn keeps the stored bytes of what it did not write, and encrypts again what it did."""
 
-from typing import Any, TypedDict
+import operator
+from typing import Annotated, Any, TypedDict
 from uuid import uuid4
 
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, StateGraph
+from langgraph.types import Overwrite, Send
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import untouched
+from statehouse.models import Grant
 
 from statehouse import Statehouse
 from tests.frameworks.support.langgraph_support import THREAD
@@ -185,6 +188,23 @@ def test_bytes_that_are_erased_before_the_commit_are_not_written_back(client, is
     assert not [match for page in pages for match in page.matches if match.key == key]
 
 
+def test_a_user_who_may_not_read_the_ancestor_keeps_a_forks_object(secure_cluster):
+    fork = {"configurable": {"thread_id": "fork"}}
+    with secure_cluster.client() as admin:
+        saver = StatehouseSaver(admin.with_options(namespace="releases"))
+        store(saver)
+        saver.copy_thread(THREAD_ID, "fork")
+    secure_cluster.create_user("forker", Grant.on("releases/fork", "read", "write"))
+    url = secure_cluster.nodes[0].client_address
+    credentials = secure_cluster.directory / "certs/forker.toml"
+    with StatehouseSaver(url, namespace="releases", credentials=credentials) as saver:
+        graph = app(saver)
+        deploy_classes(MODEL)
+        ask(graph, list(graph.get_state_history(fork))[1].config)
+        deploy_classes(MODEL + PAID)
+        assert graph.get_state(fork).values["order"].is_paid
+
+
 @pytest.mark.parametrize("old_serde", [None, encrypting(1)], ids=["plain text", "an old key"])
 @pytest.mark.parametrize("metadata", [{}, {"notes": "x" * 300_000}], ids=["small", "large"])
 def test_a_rewritten_state_needs_only_the_new_key(client, options, old_serde, metadata):
@@ -196,6 +216,25 @@ def test_a_rewritten_state_needs_only_the_new_key(client, options, old_serde, me
     assert order_of(StatehouseSaver(client, serde=encrypting(2, [1]))) == {"card": "4111-1111"}
     keys = [match.key for page in client.find_text("4111-1111") for match in page.matches]
     assert not [key for key in keys if "/order/" in key]
+
+
+@pytest.mark.parametrize("edge", ["send", "join", "deferred"])
+def test_a_rewritten_state_needs_no_old_key_for_langgraphs_own_channels(client, options, edge):
+    """Any agent that has called a tool has a channel of `Send`s."""
+
+    def graph(serde):
+        builder = StateGraph(TypedDict("Log", {"log": Annotated[list, operator.add]}))
+        builder.add_node("a", lambda _: {"log": ["a"]}).add_edge(START, "a")
+        builder.add_node("b", lambda _: {"log": ["b"]}, defer=edge == "deferred")
+        if edge == "send":
+            builder.add_conditional_edges("a", lambda _: [Send("b", {})])
+        else:
+            builder.add_edge(["a"] if edge == "join" else "a", "b")
+        return builder.compile(StatehouseSaver(client, serde=serde, **options))
+
+    state = graph(encrypting(1)).invoke({"log": []}, THREAD)
+    graph(encrypting(2)).update_state(THREAD, {"log": Overwrite(state["log"])})
+    assert graph(encrypting(2, retired=[1])).get_state(THREAD).values == {"log": ["a", "b"]}
 
 
 @pytest.mark.parametrize("act", [ask, branch])
