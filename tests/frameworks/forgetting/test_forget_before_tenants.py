@@ -131,10 +131,11 @@ def test_expire_spares_it(client):
     assert [(thread.agent_id, why) for thread, why in plan.spared] == [("old", "missing-metadata")]
 
 
-def test_expire_says_why_and_succeeds(url, client):
+def test_expire_says_why_and_succeeds(url, client, monkeypatch):
+    monkeypatch.setattr("statehouse.cli.expire._cutoff", lambda *_: datetime.now(UTC))
     say(client, "old", user_id="7")
     variables = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": client.namespace}
-    arguments = ["expire", "--idle", "0s", "tenant=acme", "user_id=7", "--yes"]
+    arguments = ["expire", "--idle", "1h", "tenant=acme", "user_id=7", "--yes"]
     result = CliRunner().invoke(cli, arguments, env=variables)
     assert result.exit_code == 0, result.output
     assert "never had" in result.output

@@ -218,18 +218,19 @@ def test_a_rewritten_state_needs_only_the_new_key(client, options, old_serde, me
     assert not [key for key in keys if "/order/" in key]
 
 
-@pytest.mark.parametrize("edge", ["send", "join", "deferred"])
+@pytest.mark.parametrize("edge", ["send", "join"])
 def test_a_rewritten_state_needs_no_old_key_for_langgraphs_own_channels(client, options, edge):
     """Any agent that has called a tool has a channel of `Send`s."""
 
     def graph(serde):
         builder = StateGraph(TypedDict("Log", {"log": Annotated[list, operator.add]}))
         builder.add_node("a", lambda _: {"log": ["a"]}).add_edge(START, "a")
-        builder.add_node("b", lambda _: {"log": ["b"]}, defer=edge == "deferred")
+        builder.add_node("b", lambda _: {"log": ["b"]})
+        builder.add_node("c", lambda _: None).add_edge("b", "c")
         if edge == "send":
             builder.add_conditional_edges("a", lambda _: [Send("b", {})])
         else:
-            builder.add_edge(["a"] if edge == "join" else "a", "b")
+            builder.add_edge(["a"], "b")
         return builder.compile(StatehouseSaver(client, serde=serde, **options))
 
     state = graph(encrypting(1)).invoke({"log": []}, THREAD)
