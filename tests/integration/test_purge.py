@@ -1,6 +1,7 @@
 """A marker that retention has trimmed leaves all files of real nodes, whose date the test moves."""
 
 import os
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
@@ -14,6 +15,7 @@ from statehouse.integrations.chat import Chat
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.helpers.daemon import running
 from tests.helpers.markers import contains_marker, random_letters, read_files
 from tests.helpers.moving_date import MovingDate
 from tests.helpers.waiting import eventually
@@ -141,6 +143,32 @@ def test_a_node_that_is_stopped_during_a_purge_loses_nothing_and_repeats_it(tmp_
         with cluster.client(timeout=60) as client:
             assert all(client.get("chat/ada-kept", key) == value for key, value in values.items())
         assert statehousectl(["--url", cluster.endpoints, "verify"]) == 0
+
+
+ALWAYS_COMPACTING = """
+from statehouse_server.core.keys import Table
+from statehouse_server.daemon import main
+from statehouse_server.node import node
+
+def compact_for_ever(store):
+    with store._retained() as database:
+        while True:
+            database.compact_range(Table.RECORDS, b"a", b"z")
+
+async def job(store):
+    await node.call_in_thread(lambda: compact_for_ever(store), "compact")
+
+node.merge_small_files = job
+main()
+"""
+
+
+def test_a_node_that_is_stopped_during_a_compaction_exits_cleanly(tmp_path):
+    options = ["--data", str(tmp_path / "data"), "--listen", "127.0.0.1:0"]
+    command, log = [sys.executable, "-c", ALWAYS_COMPACTING, *options], tmp_path / "log"
+    with running(command, log) as (process, _):
+        pass
+    assert process.returncode == 0, log.read_text()
 
 
 def test_an_embedded_node_purges_while_a_program_has_it_open(tmp_path, date):
