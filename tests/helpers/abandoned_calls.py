@@ -268,7 +268,7 @@ def main(url, agent_id, name):
         report.exc_type is KeyboardInterrupt or sys.__unraisablehook__(report)
     )
     visited = set()
-    with Statehouse(url) as client:
+    with Statehouse(url, namespace=agent_id) as client:
         client.put(agent_id, "key", 1)
         for number in count():
             faulthandler.dump_traceback_later(BLOCKED_S, exit=True)

@@ -71,7 +71,8 @@ async def cancel_at(position, turns, library, call):
 @pytest.mark.parametrize("name", TABLE)
 def test_a_call_can_be_cancelled_at_every_await(cluster, agent_id, name, library):
     async def main():
-        async with AsyncStatehouse(cluster.endpoints) as client:
+        # Other tests expect no threads in the shared cluster's default namespace.
+        async with AsyncStatehouse(cluster.endpoints, namespace=agent_id) as client:
             await client.put(agent_id, "key", 1)
             for position, turns in ((n, turns) for n in count() for turns in LOOP_TURNS):
                 row = TABLE[name](client, f"{agent_id}-{position}-{turns}")

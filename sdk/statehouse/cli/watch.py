@@ -74,7 +74,7 @@ def cursor() -> None:
 
 @command(group=cursor, name="list")
 def list_cursors(settings: Settings) -> None:
-    """List the cursors of the namespace, and show which of them block retention."""
+    """List the cursors, and show which of them block retention."""
     settings.show_table(
         ("NAME", "POSITION", "MOVED", "BLOCKS RETENTION", "AGENT", "PREFIX"),
         settings.client.cursors.list(),

@@ -253,7 +253,9 @@ def test_a_point_is_a_change_a_time_or_a_label():
 
 
 def test_missing_mcp_package_reports_the_install_command(monkeypatch):
-    monkeypatch.setitem(sys.modules, "mcp", None)
+    # Python would still find a submodule that another test has imported.
+    for name in {"mcp", *(name for name in sys.modules if name.startswith("mcp."))}:
+        monkeypatch.setitem(sys.modules, name, None)
     result = CliRunner().invoke(cli.main, [])
     assert result.exit_code == 1
     assert result.output.startswith("Error: this feature requires the 'mcp' extra")
