@@ -209,6 +209,26 @@ async def test_a_trimmed_channel_of_encrypted_sqlite_is_not_read_or_exported_as_
     assert (result.exit_code, "thread t: not copied" in result.output) == (1, True), result.output
 
 
+@pytest.mark.parametrize("serde", [None, SERDE], ids=["plain text", "encrypted"])
+def test_a_plain_value_outlasts_a_release_that_has_it_as_a_delta_channel(client, serde):
+    """LangGraph 1.2.0 would give the reverted release an empty channel otherwise."""
+    for saver in (InMemorySaver(serde=serde), StatehouseSaver(client, serde=serde)):
+        take_turns(release(saver, files=PLAIN), [0])
+        take_turns(release(saver, files=delta()), [1], ["log"])
+        assert saver.get(THREAD)["channel_values"]["files"] == [0]
+        take_turns(release(saver, files=delta()), [2])
+        assert files_of(saver) == [0, 2]
+
+
+@pytest.mark.parametrize("serde", [None, SERDE], ids=["plain text", "encrypted"])
+def test_a_snapshot_is_stored_only_with_its_own_checkpoint(client, serde):
+    saver = StatehouseSaver(client, serde=serde)
+    take_turns(release(saver, files=delta(1)), [0])
+    take_turns(release(saver, files=delta(1)), [1], ["log"])
+    assert "files" not in saver.get(THREAD)["channel_values"]
+    assert files_of(saver) == [0]
+
+
 def test_a_pruned_thread_accepts_a_new_delta_channel(client):
     saver = StatehouseSaver(client)
     take_turns(release(saver), [0, 1], ["log"])

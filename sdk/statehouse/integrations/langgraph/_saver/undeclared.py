@@ -6,6 +6,10 @@ version, so it still has the value; here the checkpoint must take it from its pa
 A graph may also declare a delta channel as a plain one. LangGraph then passes a value for it: an
 empty default, or in recent versions what it has rebuilt. PostgresSaver ignores that value, because
 its version is not new.
+
+In the other direction, a graph that has a plain channel as a delta channel passes no value for it.
+Until that channel is written, PostgresSaver still has its value for a release that is reverted, and
+LangGraph 1.2.0 would not rebuild it. So that value is taken from the parent too.
 """
 
 from contextlib import suppress
@@ -14,9 +18,10 @@ from typing import Any
 
 from statehouse import AsyncStatehouse
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._format.layout import GraphKeys, without_value
+from statehouse.integrations.langgraph._format.chunks import is_delta_snapshot
+from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized, without_value
 from statehouse.integrations.langgraph._saver.reader import load_channel
-from statehouse.integrations.langgraph._saver.records import RawCodec
+from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.writer import Checkpoint, GraphState, value_versions
 
 
@@ -50,12 +55,20 @@ async def without_unwritten(
 def _is_always_stored(value: Any) -> bool:
     # PostgresSaver stores these with the checkpoint itself, whatever their version.
     is_primitive = value is None or isinstance(value, str | int | float)
+    return is_primitive or _is_named_tuple(value)
+
+
+def _is_named_tuple(value: Any) -> bool:
     # Snapshots, transcripts and values that are already serialized are named tuples.
-    return is_primitive or (isinstance(value, tuple) and hasattr(value, "_fields"))
+    return isinstance(value, tuple) and hasattr(value, "_fields")
 
 
 async def carry_over(
-    client: AsyncStatehouse, graph: GraphKeys, state: GraphState | None, new: Checkpoint
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    state: GraphState | None,
+    new: Checkpoint,
 ) -> Checkpoint:
     """Add the parent's values that a checkpoint lacks although their versions are unchanged.
 
@@ -67,15 +80,34 @@ async def carry_over(
     missing = {
         (name, version)
         for name, version in new.content.get("channel_versions", {}).items()
-        if name not in values and name not in deltas
+        if name not in values
     }
     if state is not None:
+        # Snapshots can be large, so do not read one that its first bytes already give away.
+        snapshots = {
+            name
+            for name, (_, layout) in state.channels.items()
+            if name in deltas and is_delta_snapshot(layout.kind, layout.header)
+        }
         missing &= state.value_versions
+        missing = {(name, version) for name, version in missing if name not in snapshots}
     if not (missing and new.parent_id):
         return new
     parent = await client.get_state(graph.thread, graph.checkpoint(new.parent_id))
     carried = {}
     for name, _ in sorted(missing & value_versions(parent.value)) if parent.exists else ():
         with suppress(LostValueError):  # It was erased after the run had loaded it.
-            carried[name] = await load_channel(client, RawCodec(), graph, parent, name)
+            value = await load_channel(client, RawCodec(), graph, parent, name)
+            if name not in deltas or _is_plain_value(codec, value):
+                carried[name] = value
     return replace(new, content=new.content | {"channel_values": values | carried})
+
+
+def _is_plain_value(codec: Codec, value: Serialized) -> bool:
+    """Return whether a delta channel's value is from when it was a plain one, and no snapshot."""
+    if is_delta_snapshot(*value):
+        return False
+    try:
+        return not _is_named_tuple(codec.loads(*value))  # An encrypted snapshot shows only now.
+    except Exception:  # The application's classes and ciphers can raise anything.
+        return False
