@@ -104,6 +104,7 @@ class Convergence:
         world, checks = self._world, SlowLinkChecks(self._world, self._clients)
         # Let the last pauses end, and the last delayed messages arrive.
         world.run_until(world.now + max(world.options.fault_s, world.options.late_s))
+        checks.compact_tiny_segments(self._converge())
         checks.check_large_writes(self._converge())
         checks.check_deaf_leader(self._converge(), has_backlog=world.random.random() < 0.5)
         self._converge()

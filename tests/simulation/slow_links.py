@@ -10,6 +10,8 @@ from tests.simulation.world import World
 
 _VALUES = 4
 """Enough large values to fill a send queue."""
+_COMPACTION_S = 5.0
+"""Enough for all nodes to compact their logs, one after another."""
 _WIRE_TIME_FACTOR = 1.3
 """Large writes may take this many times as long as their bytes need on the wire."""
 _ELECTION_TIMEOUTS_MAX = 10
@@ -29,15 +31,23 @@ class SlowLinkChecks:
         self._stopped_nodes: list[SimulatedNode] = []
         world.stop_callbacks.append(self._stopped_nodes.append)
 
+    def compact_tiny_segments(self, leader: SimulatedNode) -> None:
+        """Write enough for every node to compact the log that the run has left.
+
+        That log has hundreds of tiny segments, and deleting them can cause an election that the
+        links are not to blame for. Some seeds send no heartbeats meanwhile. In the others, one
+        node's offloaded write cannot end before that of a node which began later.
+        """
+        world = self._world
+        requests = {self._clients.write(leader, LARGE_VALUE_BYTES) for _ in range(_VALUES)}
+        world.run_until(world.now + _COMPACTION_S, lambda: requests.isdisjoint(self._clients.open))
+        world.run_until(world.now + _COMPACTION_S)
+
     def check_large_writes(self, leader: SimulatedNode) -> None:
         """Check that large writes take only the time that the wire needs, and cause no election."""
         world, raft = self._world, leader.raft
         term, bytes_per_s = raft.term(), world.options.slow_bytes_per_s
         self._stopped_nodes.clear()
-        if not world.options.offloads_writes:
-            # Large writes cause a compaction, which may delete fifty of a seed's tiny segments.
-            # A real leader sends heartbeats meanwhile, but this one would be silent.
-            leader.sync_s = 0.0
         world.network.bytes_per_s = dict.fromkeys(permutations(world.nodes, 2), bytes_per_s)
         requests = {self._clients.write(leader, LARGE_VALUE_BYTES) for _ in range(_VALUES)}
         timeout_s = _WIRE_TIME_FACTOR * _VALUES * LARGE_VALUE_BYTES / bytes_per_s
