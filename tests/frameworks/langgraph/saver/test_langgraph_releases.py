@@ -8,6 +8,7 @@ from collections import deque
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Annotated, TypedDict
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -22,7 +23,7 @@ from statehouse.errors import LostValueError
 from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import delta_channels
-from statehouse.integrations.langgraph._saver import rebuilt
+from statehouse.integrations.langgraph._saver import rebuilt, undeclared
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.races.node import Node
@@ -227,6 +228,16 @@ def test_a_snapshot_is_stored_only_with_its_own_checkpoint(client, serde):
     take_turns(release(saver, files=delta(1)), [1], ["log"])
     assert "files" not in saver.get(THREAD)["channel_values"]
     assert files_of(saver) == [0]
+
+
+@pytest.mark.parametrize("fields", [{}, {"files": delta()}], ids=["absent", "delta"])
+def test_a_value_that_is_carried_over_is_not_downloaded_at_each_step(client, fields):
+    saver = StatehouseSaver(client)
+    take_turns(release(saver, files=PLAIN), [0])
+    with mock.patch.object(undeclared, "load_channel", wraps=undeclared.load_channel) as load:
+        take_turns(release(saver, **fields), [1, 2], ["log"])
+    assert load.call_count == 0
+    assert StatehouseSaver(client).get(THREAD)["channel_values"]["files"] == [0]
 
 
 def test_a_pruned_thread_accepts_a_new_delta_channel(client):

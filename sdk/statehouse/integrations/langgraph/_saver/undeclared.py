@@ -33,7 +33,7 @@ async def without_unwritten(
     No step wrote it, because a write changes the version. It would hide the history of a delta
     channel, and a plain channel gets it again at each load.
     """
-    values, versions = new.content["channel_values"], new.content.get("channel_versions", {})
+    values, versions = new.content["channel_values"], new.versions
     names = [name for name, value in values.items() if not _is_always_stored(value)]
     unchanged = {
         (name, versions[name]) for name in versions.keys() & names if name not in new.changed
@@ -77,11 +77,7 @@ async def carry_over(
     """
     # Unlisted delta channels are only inferred, which is no reason to drop a value.
     values, deltas = new.content["channel_values"], new.deltas - new.unlisted_deltas
-    missing = {
-        (name, version)
-        for name, version in new.content.get("channel_versions", {}).items()
-        if name not in values
-    }
+    missing = {(name, version) for name, version in new.versions.items() if name not in values}
     if state is not None:
         # Snapshots can be large, so do not read one that its first bytes already give away.
         snapshots = {
@@ -93,14 +89,34 @@ async def carry_over(
         missing = {(name, version) for name, version in missing if name not in snapshots}
     if not (missing and new.parent_id):
         return new
-    parent = await client.get_state(graph.thread, graph.checkpoint(new.parent_id))
-    carried = {}
-    for name, _ in sorted(missing & value_versions(parent.value)) if parent.exists else ():
-        with suppress(LostValueError):  # It was erased after the run had loaded it.
-            value = await load_channel(client, RawCodec(), graph, parent, name)
-            if name not in deltas or _is_plain_value(codec, value):
-                carried[name] = value
+    stored = await _values_of_parent(client, graph, state, new.parent_id, missing)
+    carried = {
+        name: value
+        for name, value in stored.items()
+        if name not in deltas or _is_plain_value(codec, value)
+    }
     return replace(new, content=new.content | {"channel_values": values | carried})
+
+
+async def _values_of_parent(
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    state: GraphState | None,
+    parent_id: str,
+    wanted: set[tuple[str, Any]],
+) -> dict[str, Serialized]:
+    """Return the parent's values with these names and versions. Reads only if one is not cached."""
+    if state is not None and state.checkpoint_id == parent_id:
+        cached = {name: state.channels[name][1].cached_value() for name, _ in sorted(wanted)}
+        values = {name: value for name, value in cached.items() if value is not None}
+        if len(values) == len(wanted):
+            return values
+    parent = await client.get_state(graph.thread, graph.checkpoint(parent_id))
+    values = {}
+    for name, _ in sorted(wanted & value_versions(parent.value)) if parent.exists else ():
+        with suppress(LostValueError):  # It was erased after the run had loaded it.
+            values[name] = await load_channel(client, RawCodec(), graph, parent, name)
+    return values
 
 
 def _is_plain_value(codec: Codec, value: Serialized) -> bool:
