@@ -1,6 +1,7 @@
 """A turn keeps the stored bytes of what it did not write, and encrypts again what it did."""
 
 import operator
+from contextlib import nullcontext
 from typing import Annotated, Any, TypedDict
 from uuid import uuid4
 
@@ -9,6 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, StateGraph
 from langgraph.types import Overwrite, Send
+from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import untouched
 from statehouse.models import Grant
@@ -166,7 +168,10 @@ def test_a_branch_with_another_kind_of_serializer_stores_its_own_format(client):
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])
-def test_bytes_that_are_erased_before_the_commit_are_not_written_back(client, is_inherited):
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_bytes_that_are_erased_before_the_commit_are_not_written_back(
+    client, is_inherited, is_declared
+):
     saver = HookedSaver(client)
     store(saver, MODEL + " card: str", "Order(item='tea', card='4111-1111')")
     thread = THREAD_ID
@@ -183,7 +188,11 @@ def test_bytes_that_are_erased_before_the_commit_are_not_written_back(client, is
 
     saver.hooks.append(erase_once)
     child = parent.checkpoint | {"id": f"f{uuid4()}"}
-    saver.put(parent.config, child, {"source": "loop", "step": 9}, {})
+    if not is_declared:
+        del child["channel_values"]["order"]
+    # A channel that the graph lacks may be a delta channel, which must not silently become empty.
+    with nullcontext() if is_declared else pytest.raises(LostValueError):
+        saver.put(parent.config, child, {"source": "loop", "step": 9}, {})
     pages = client.find_text("4111-1111", history=True)
     assert not [match for page in pages for match in page.matches if match.key == key]
 

@@ -89,13 +89,14 @@ async def carry_over(
         missing = {(name, version) for name, version in missing if name not in snapshots}
     if not (missing and new.parent_id):
         return new
-    stored = await _values_of_parent(client, graph, state, new.parent_id, missing)
+    stored, read_at = await _values_of_parent(client, graph, state, new.parent_id, missing)
     carried = {
         name: value
         for name, value in stored.items()
         if name not in deltas or _is_plain_value(codec, value)
     }
-    return replace(new, content=new.content | {"channel_values": values | carried})
+    content = new.content | {"channel_values": values | carried}
+    return replace(new, content=content, carried_at=read_at if carried else 0)
 
 
 async def _values_of_parent(
@@ -104,19 +105,22 @@ async def _values_of_parent(
     state: GraphState | None,
     parent_id: str,
     wanted: set[tuple[str, Any]],
-) -> dict[str, Serialized]:
-    """Return the parent's values with these names and versions. Reads only if one is not cached."""
+) -> tuple[dict[str, Serialized], int]:
+    """Return the parent's values with these names and versions. Reads only if one is not cached.
+
+    Also returns a commit_ts before they were read, or 0 if they were all cached.
+    """
     if state is not None and state.checkpoint_id == parent_id:
         cached = {name: state.channels[name][1].cached_value() for name, _ in sorted(wanted)}
         values = {name: value for name, value in cached.items() if value is not None}
         if len(values) == len(wanted):
-            return values
+            return values, 0
     parent = await client.get_state(graph.thread, graph.checkpoint(parent_id))
     values = {}
     for name, _ in sorted(wanted & value_versions(parent.value)) if parent.exists else ():
         with suppress(LostValueError):  # It was erased after the run had loaded it.
             values[name] = await load_channel(client, RawCodec(), graph, parent, name)
-    return values
+    return values, parent.served_at
 
 
 def _is_plain_value(codec: Codec, value: Serialized) -> bool:
