@@ -217,7 +217,11 @@ class _OpenTurn:
             self._add_state_at_cut(step)
         elif step.name == UPDATE:
             self._add_update(step, has_draft=has_draft)
-        elif step.name != FORK and not _is_aside(step):
+        elif step.name == FORK:
+            # LangGraph's copy of a checkpoint has its messages, but not the step that wrote them.
+            if any(map(_is_speech, _added_by(step))):
+                self._add_gap("input", step)
+        elif not _is_aside(step):
             self._add_step_of_run(step)
 
     def close(self) -> None:

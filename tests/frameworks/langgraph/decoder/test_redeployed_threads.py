@@ -127,6 +127,18 @@ def test_an_old_fork_is_exported(client, statehousectl, name):
     assert [message["content"] for message in exported["messages"]] == ["question 1", "answer 1"]
 
 
+def test_a_copied_checkpoint_leaves_a_gap_for_its_message(client):
+    app = bot(StatehouseSaver(client), "messages", LIST)
+    ask(app, "messages", 1)
+    copy = app.update_state(THREAD, None, as_node="__copy__")
+    ask(app, "messages", 2)
+    history = conversations.chat_history(client, "t")
+    assert [item.text for item in history.messages] == ["question 1", "question 2", "answer 2"]
+    (gap,) = history.gaps
+    assert gap.before == history.messages[1].id
+    assert gap.checkpoint_id == copy["configurable"]["checkpoint_id"]
+
+
 def test_another_channel_without_a_value_stays_empty(client, statehousectl):
     app = bot(OlderSaver(client), "messages", LIST)
     ask(app, "messages", 1)
