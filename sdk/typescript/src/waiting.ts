@@ -50,10 +50,10 @@ export class Cancellation {
     this.#controller.abort(reason);
   }
 
-  /** Abort after a delay, instead of at any time that was set before. */
-  abortAfter(delayMs: number): void {
+  /** Abort after a delay, instead of at any time that was set before. The reason is an `Error`. */
+  abortAfter(delayMs: number, message = `no response in ${Math.round(delayMs)} ms`): void {
     this.stopTimer();
-    const expire = () => this.abort(new Error(`no response in ${Math.round(delayMs)} ms`));
+    const expire = () => this.abort(new Error(message));
     // A longer delay would overflow, and fire at once.
     this.#timer = setTimeout(expire, Math.min(delayMs, 2 ** 31 - 1));
   }

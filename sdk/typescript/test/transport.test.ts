@@ -218,6 +218,13 @@ test("a gateway that hangs leaves time for another behind the same URL", async (
   expect(await new Statehouse(url, { timeoutMs: 4000 }).get("a", "k")).toBe(1);
 });
 
+test("a response that does not end in time names the option", async () => {
+  const { server, url } = await silentServer();
+  server.on("request", (_, response) => response.write('{"key": '));
+  const read = new Statehouse(url, { timeoutMs: 400 }).get("a", "k");
+  await expect(read).rejects.toThrow(/no complete response in \d+ ms; .* raise timeoutMs/);
+});
+
 test("aborting a write that was sent leaves its outcome unknown", async () => {
   const { server, url } = await silentServer();
   const stop = new AbortController();
