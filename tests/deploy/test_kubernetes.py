@@ -189,6 +189,17 @@ def wait_for_pod(app: str, *, instead_of: str = "") -> str:
     return name
 
 
+def wait_for_route(host: Host, service_address: str) -> None:
+    """Wait until a host sends a Service's connections to its pods.
+
+    kube-proxy adds that rule a moment after the pods are ready. Until then it refuses connections.
+    """
+    wait_for(
+        lambda: f"-d {service_address}/32" in host.run("iptables-save -t nat"),
+        f"{host.name} has a route to {service_address}",
+    )
+
+
 def back_up_now(pod: str) -> str:
     """Do what the pod would do a quarter of an hour later, and return the backup's name."""
     kubectl("exec", pod, "--", "statehouse-backup", "/tmp", "14")
@@ -228,9 +239,11 @@ def assert_restores(shell: Shell, backup: str, *, erased: str) -> None:
 
 def test_gateway_console_expiry_and_monitoring(shell):
     shell.run(WEB_CERTIFICATE, guide("**Add the gateway and the console**"))
+    host = host_of("statehouse-0")
     for name, port in (("statehouse-gateway", 8600), ("statehouse-console", 8601)):
         address = get("service", name)["spec"]["clusterIP"]
-        host_of("statehouse-0").run(f"curl --fail --insecure https://{address}:{port}/v1/health")
+        wait_for_route(host, address)
+        host.run(f"curl --fail --insecure https://{address}:{port}/v1/health")
     shell.run(
         guide("**Expire threads**"),
         "kubectl create job expire --from=cronjob/statehouse-expire",
