@@ -1,5 +1,9 @@
 """Small bots that call a model, and ways to read the requests that were recorded."""
 
+from contextlib import suppress
+
+from langchain_core.language_models import FakeListChatModel
+from langchain_core.language_models.fake_chat_models import FakeListChatModelError
 from langchain_core.messages import AIMessage, SystemMessage
 from statehouse.cli import main
 from statehouse.integrations.langgraph import read_requests
@@ -38,6 +42,19 @@ def bot(saver, model=None, *, prompt=lambda: RULES, keep=1000):
 
     def answer(state):
         return {"messages": [model.invoke([SystemMessage(prompt()), *state["messages"][-keep:]])]}
+
+    return graph_of(answer, checkpointer=saver)
+
+
+def unlucky_bot(saver):
+    """In each turn, one call fails, and the stream of the next breaks off after "Half"."""
+
+    def answer(state):
+        for chunk_count in (0, len("Half")):
+            model = FakeListChatModel(responses=["Halfway"], error_on_chunk_number=chunk_count)
+            with suppress(FakeListChatModelError):
+                list(model.stream(state["messages"]))
+        return {"messages": [AIMessage("Sorry.")]}
 
     return graph_of(answer, checkpointer=saver)
 
