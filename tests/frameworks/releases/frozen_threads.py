@@ -25,7 +25,7 @@ from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks.releases import upgrade_run
 from tests.frameworks.support import conversation_data as data
 from tests.frameworks.support import session_data
-from tests.frameworks.support.model_requests_support import RULES, bot, say
+from tests.frameworks.support.model_requests_support import RULES, bot, say, unlucky_bot
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
@@ -123,6 +123,7 @@ def recording_bot(client, day):
 def write_requests(client):
     say(recording_bot(client, "Monday"), "I am allergic to peanuts.")
     say(recording_bot(client, "Friday"), "Which dessert?")
+    say(unlucky_bot(StatehouseSaver(client, record_requests=True)), "Hello?", thread="unlucky")
 
 
 def write_deep_agent(client):

@@ -156,6 +156,15 @@ def test_recorded_replies_are_the_answers_that_the_bot_gave(url):
         assert [reply.message.text for reply in recorded_replies(client)] == answers
 
 
+@pytest.mark.parametrize("url", frozen.releases_since("0.15.0"), indirect=True)
+def test_a_failed_call_and_a_partial_reply_are_shown(url, capsys):
+    options = "--url", url, "--namespace", "requests"
+    assert statehousectl([*options, "explain", "unlucky", "--request"]) == 0
+    shown = capsys.readouterr().out
+    assert "[the call failed with FakeListChatModelError]" in shown
+    assert "Half" in shown.partition("[partial reply")[2]
+
+
 @pytest.mark.parametrize("url", frozen.releases_since("0.12.0"), indirect=True)
 def test_a_copy_continues_after_retention_has_trimmed_its_original(url):
     with Statehouse(url, "retained") as client:
