@@ -280,7 +280,7 @@ def test_the_changelogs_recipes_for_an_emptied_channel(client, monkeypatch, is_r
         files_of(saver)
 
     section = CHANGELOG.read_text().partition("### Check after upgrading from 0.14.0")[2]
-    section = section.partition("**A `DeltaChannel`, such as")[2]
+    section = section.partition("**1. A `DeltaChannel`, such as")[2]
     definition, rescue = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[:2]
     agent = release(saver, files=delta())
     names = {"saver": saver, "agent": agent, "THREAD": "t"}
