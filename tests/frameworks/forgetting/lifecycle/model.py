@@ -63,3 +63,5 @@ class Backup:
     cluster_id: str
     history: tuple[Point, ...]
     """The points that it contains. It was taken at the last one."""
+    erased_through: int
+    """The node had finished the erasures up to this commit before the backup began."""
