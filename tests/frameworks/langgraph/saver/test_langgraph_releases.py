@@ -286,7 +286,7 @@ def test_the_changelogs_recipes_for_an_emptied_channel(client, monkeypatch, is_r
     names = {"saver": saver, "agent": agent, "THREAD": "t"}
     exec(definition, names)
     if is_rescued:
-        client.fork("t", "rescued", at=before_prune)
+        client.fork("t", "t-rescued", at=before_prune)
         exec(rescue, names)
     else:
         names["set_channel"](saver, "t", "files", [])
