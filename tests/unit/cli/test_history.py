@@ -125,3 +125,24 @@ def test_a_printed_time_names_the_commit_that_it_just_misses(ctl, client, comman
     exact = client.head(commit_ts).committed_at.isoformat()
     assert "just before" not in ctl(*command.split(), exact).err
     assert "just before" not in ctl("keys", "another", "--at", printed).err
+
+
+def test_diff_does_not_take_a_mistyped_id_for_an_empty_agent(ctl, client):
+    client.put("ticket-7", "state", "open")
+    for arguments in (("ticket-7", "--with", "typo"), ("typo", "--with", "ticket-7")):
+        result = ctl("diff", *arguments, "--exit-code")
+        assert (result.code, result.out) == (2, "")
+        assert "'typo' not found" in result.err
+
+
+def test_diff_compares_agents_that_were_emptied_erased_or_only_forked(ctl, client):
+    for agent in ("ticket-7", "emptied", "erased"):
+        client.put(agent, "state", "open")
+    client.delete("emptied", "state")
+    client.erase("erased", everything=True)
+    client.fork("ticket-7", "fork")
+    codes = {
+        other: ctl("diff", "ticket-7", "--with", other, "--exit-code").code
+        for other in ("emptied", "erased", "fork")
+    }
+    assert codes == {"emptied": 1, "erased": 1, "fork": 0}

@@ -41,3 +41,19 @@ def test_the_empty_fields_of_a_form_are_no_conditions():
 def test_a_malformed_condition_is_rejected(query):
     with pytest.raises(InvalidRequestError):
         parse(query)
+
+
+@pytest.mark.parametrize(
+    ("since", "until"),
+    [("2026-03-01", "2026-03-01"), ("1h ago", "2h ago"), ("1h ago", "2026-03-01")],
+)
+def test_an_empty_range_is_refused(since, until):
+    with pytest.raises(InvalidRequestError, match="is empty"):
+        ThreadFilter(since=since, until=until).arguments(datetime(2026, 3, 3, tzinfo=UTC))
+
+
+def test_a_range_may_begin_with_an_age_and_end_with_a_time():
+    arguments = ThreadFilter(since="5d ago", until="2026-03-02T00:00Z").arguments(
+        datetime(2026, 3, 3, tzinfo=UTC)
+    )
+    assert arguments["until"] == datetime(2026, 3, 2, tzinfo=UTC)

@@ -41,7 +41,7 @@ class ThreadFilter:
 
     def __post_init__(self) -> None:
         # Converting the conditions validates them. No age reaches too far back from this time.
-        self.arguments(now=datetime.max.replace(tzinfo=UTC))
+        self._converted(now=datetime.max.replace(tzinfo=UTC))
 
     def __bool__(self) -> bool:
         return bool(self.query())
@@ -86,7 +86,21 @@ class ThreadFilter:
         return parameters
 
     def arguments(self, now: datetime) -> dict[str, Any]:
-        """Return the keyword arguments of `find_threads`. Ages count back from `now`."""
+        """Return the keyword arguments of `find_threads`. Ages count back from `now`.
+
+        Raises:
+            InvalidRequestError: No time is between `since` and `until`.
+        """
+        arguments = self._converted(now)
+        since, until = arguments["since"], arguments["until"]
+        if since and until and since >= until:
+            raise InvalidRequestError(
+                f"the range since {self.since!r} until {self.until!r} is empty. Its end is not"
+                " included, so for one day, pass the next day as the end"
+            )
+        return arguments
+
+    def _converted(self, now: datetime) -> dict[str, Any]:
         check_status(self.status or None)
         return {
             "metadata": self.metadata,
