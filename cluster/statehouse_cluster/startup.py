@@ -34,6 +34,7 @@ from statehouse_cluster.raft import version_check
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.recovery import InstallMarker, bootstrap, configuration_on_disk, reconcile
+from statehouse_cluster.restart_check import RestartCheck
 from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
@@ -60,6 +61,7 @@ class Components:
     gate: WaitGate
     wakeup: Wakeup
     marker: InstallMarker
+    restart_check: RestartCheck
     listener: socket.socket | None
     report: Callable[[str], None]
 
@@ -316,6 +318,7 @@ def _assemble(
         gate=gate,
         wakeup=wakeup,
         marker=marker,
+        restart_check=RestartCheck(settings.directory),
         listener=listener,
         report=report,
     )

@@ -11,6 +11,8 @@ import hashlib
 import os
 import re
 import uuid
+from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -18,6 +20,7 @@ from typing import Final
 import msgspec
 from statehouse_platform.files import lock as lock_file
 
+from statehouse_cluster.disk import permissions
 from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_durably
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
@@ -61,13 +64,10 @@ class DirectoryInUseError(IdentityError):
 
 
 class DirectoryPermissionError(IdentityError):
-    """Files in the data directory belong to another user, for example after a restore as root."""
+    """A file in the data directory is read-only, or belongs to another user."""
 
     def __init__(self, path: Path, file: Path) -> None:
-        super().__init__(
-            f"permission denied for {file}: the user that runs the node must own all of {path}; "
-            f"run `chown -R USER {path}`"
-        )
+        super().__init__(f"permission denied for {file}: {permissions.cure(path, file)}")
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,8 +137,9 @@ class DataDirectory:
         try:
             # Check only our own files: the root of a volume may also contain lost+found.
             own_paths = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
-            for file in chain(own_paths, *(subdirectory.rglob("*") for subdirectory in own_paths)):
-                if file.exists() and not os.access(file, os.R_OK | os.W_OK):
+            contents = (subdirectory.rglob("*") for subdirectory in own_paths)
+            for file in chain([path], own_paths, *contents):
+                if permissions.is_denied(file):
                     raise DirectoryPermissionError(path, file)
             for subdirectory in LAYOUT:
                 files.make_directory(path / subdirectory)
@@ -168,6 +169,20 @@ class DataDirectory:
     def outgoing(self) -> Path:
         """The directory of checkpoints being served to followers."""
         return self.path / "outgoing"
+
+    def fault(self) -> str:
+        """Return which of the node's directories cannot be written and the cure, or "" if none."""
+        directories = chain([self.path], (self.path / name for name in LAYOUT), self._databases())
+        for directory in directories:
+            if permissions.is_denied(directory):
+                cure = permissions.cure(self.path, directory)
+                return f"cannot write to {directory.absolute()}: {cure}"
+        return ""
+
+    def _databases(self) -> Iterator[Path]:
+        # A failure to look, such as for lack of descriptors, is no finding.
+        with suppress(OSError), os.scandir(self.state) as entries:
+            yield from [Path(entry) for entry in entries if entry.is_dir()]
 
     def identify(self, name: str) -> Identity:
         """Return the stored identity, first creating it durably if the directory is new.

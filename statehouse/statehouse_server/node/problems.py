@@ -49,6 +49,8 @@ class ProblemLog:
             )
         if self_status and self._settings.peer_listen and not self_status.peer_address:
             yield "Cannot add members: this node was bootstrapped without a peer address", {}
+        if status.directory_fault:
+            yield "A directory cannot be written", {"error": status.directory_fault}
         if not status.ready:
             return
         voters = [peer for peer in status.members if peer.voter]

@@ -198,6 +198,7 @@ def test_files_of_another_user_raise_permission_error(path, monkeypatch):
     monkeypatch.setattr(os, "access", lambda file, _: file.name not in foreign)
     DataDirectory.open(path).close()
     foreign.add("current.json")
+    monkeypatch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)
     with pytest.raises(
         DirectoryPermissionError, match=rf"current.json: .* must own .*`chown -R USER {path}`"
     ):
