@@ -1557,6 +1557,8 @@ export interface components {
          *         escapes_name: Whether the integration percent-encodes the name in the agent's name.
          *         requires_uuid: Whether the framework only resumes sessions that are named by a UUID. Any
          *             other name is then replaced with a UUID that is derived from it.
+         *         check_parts: The code before and after the fork's agent that comes first. It raises if the
+         *             fork has changed, so that running the code again repeats nothing.
          */
         ResumePoint: {
             commit_ts: number;
@@ -1578,6 +1580,16 @@ export interface components {
             escapes_name?: boolean;
             /** @default false */
             requires_uuid?: boolean;
+            /**
+             * @default [
+             *       "",
+             *       ""
+             *     ]
+             */
+            check_parts?: [
+                string,
+                string
+            ];
         };
         /**
          * TraceRequest

@@ -38,12 +38,17 @@ def fork(statehouse, agent_id, step):
     point = conversations.read(statehouse, agent_id).steps[step].resume
     fork_id = point.agent_id(FORK_NAME)
     statehouse.fork(agent_id, fork_id, at=point.commit_ts)
-    source = point.code(FORK_NAME)
-    mode = "exec" if "\n" in source else "eval"
-    code = compile(source, "resume", mode, ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    code = compile(point.code(FORK_NAME), "resume", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     return code, lambda: [
         message.text for message in conversations.read(statehouse, fork_id).messages
     ]
+
+
+async def run_once(code, names):
+    """Run the code, and check that a second run stops at its start."""
+    await eval(code, names)
+    with pytest.raises(RuntimeError, match="has changed since"):
+        await eval(code, names)
 
 
 class SlowCheckpoints(StatehouseSaver):
@@ -86,7 +91,7 @@ async def test_openai_agents(statehouse, client):
         "desk", model=session_data.OpenAIModel(), tools=[agents.function_tool(session_data.pay)]
     )
     names = {"Runner": agents.Runner, "StatehouseSession": StatehouseSession, "client": client}
-    await eval(code, names | {"agent": agent, "new_input": "more"})
+    await run_once(code, names | {"agent": agent, "new_input": "more"})
     assert messages()[3:] == ["refund granted", "more", "", "paid", "refund granted"]
 
 
@@ -99,8 +104,7 @@ async def test_google_adk(statehouse, client):
     sessions = StatehouseSessionService(client)
     runner = GoogleRunner(app_name="shop", agent=agent, session_service=sessions)
     names = {"runner": runner, "new_input": types.UserContent("parcel is lost")}
-    async for _ in eval(code, names):
-        pass
+    await run_once(code, names | {"client": client})
     assert messages() == ["parcel is lost", "", '{"result": "paid"}', "refund granted"] * 2
 
 
@@ -116,6 +120,8 @@ async def test_pydantic_ai_leaves_out_the_rest_of_the_run(statehouse, client, st
     agent = pydantic_ai.Agent(FunctionModel(lambda *_: ModelResponse([TextPart("done")])))
     result = await agent.run("more", conversation=names["conversation"])
     await names["store"].save(result)
+    with pytest.raises(RuntimeError, match="has changed since"):
+        await eval(code, names)
     assert messages() == [*kept, "more", "done"]
 
 
@@ -129,6 +135,5 @@ async def test_claude_accepts_any_name_and_leaves_out_the_rest_of_the_run(stateh
         )
         code, messages = fork(statehouse, agent_id, 0)
         names = {"query": query, "ClaudeAgentOptions": options, "store": store, "new_input": "more"}
-        async for _ in eval(code, names):
-            pass
+        await run_once(code, names | {"client": client})
     assert messages()[:2] == ["parcel is lost", "more"]

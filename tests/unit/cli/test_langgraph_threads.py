@@ -97,14 +97,18 @@ def test_resume_code_that_is_run_late_or_twice_answers_no_other_request(ctl, cli
     def run(code):
         exec(code, {"graph": graph, "Command": Command, "answer": True})
 
+    def assert_refused(code):
+        with pytest.raises(RuntimeError, match="has changed since"):
+            run(code)
+
     graph = graph_of(client, MessagesState, refund)
     stale, current = ask("10"), ask("20")
-    run(stale)
+    assert_refused(stale)
     assert paid == []
     run(current)
-    run(current)
+    assert_refused(current)
     waiting = ask("9000")
-    run(current)
+    assert_refused(current)
     assert paid == ["20"]
     assert inbox_code(ctl) == waiting
 

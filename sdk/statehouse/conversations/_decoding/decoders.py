@@ -257,7 +257,11 @@ class Decoder(ABC):
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
-        """Return Python code that resumes a waiting or failed thread. Quote data with `repr`."""
+        """Return Python code that resumes a waiting or failed thread. Quote data with `repr`.
+
+        Leave each decision to a name that the reader must define, and stop if the thread has
+        changed since `source.commit_ts`.
+        """
         return ""
 
     async def labels(self, source: Source) -> Labels | None:

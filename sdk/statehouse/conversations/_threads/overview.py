@@ -162,11 +162,22 @@ async def stop_of(client: AsyncStatehouse, thread: Thread, at: int) -> StopDetai
         questions = last_page.interrupts
         if not questions and thread.status == "waiting":
             questions = _unanswered_tool_calls(last_page)
-        code = await decoder.resume_code(source, thread, questions)
+        # The thread may have gone on between its listing and `at`, to a stop that is no failure.
+        is_outdated = thread.status == "failed" and not _ends_with_failure(last_page)
+        current = replace(thread, status=None) if is_outdated else thread
+        code = await decoder.resume_code(source, current, questions)
     except UNREADABLE:
         return StopDetails()
     errors = _last_errors(last_page) if thread.status == "failed" else ()
     return StopDetails(questions=questions, errors=errors, code=code)
+
+
+def _ends_with_failure(conversation: Conversation) -> bool:
+    """Return whether the last step has failed, or one that ran in parallel with it."""
+    steps = conversation.steps
+    return any(
+        step.status == "failed" and step.started_at == steps[-1].started_at for step in steps
+    )
 
 
 def _unanswered_tool_calls(conversation: Conversation) -> tuple[Interrupt, ...]:

@@ -9,6 +9,7 @@ from itertools import groupby, takewhile
 from typing import Any, ClassVar, Final
 
 from statehouse._values.names import NAMES, is_shortened
+from statehouse.conversations._decoding.pasted_code import check_of, check_parts, decision_names
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -108,17 +109,21 @@ class ChatDecoder(SessionDecoder):
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
         """Only the AI SDK gives a request an id that differs from its call's."""
-        responses = [
-            {"type": "tool-approval-response", "approvalId": question.id, "approved": True}
-            for question in questions
-            if question.id != as_dict(question.value).get("id")
-        ]
-        if not responses:
+        ids = [item.id for item in questions if item.id != as_dict(item.value).get("id")]
+        if not ids:
             return ""
+        names = decision_names("isApproved", len(ids))
+        responses = "".join(
+            f'  {{ type: "tool-approval-response", approvalId: {json.dumps(approval_id)},'
+            f" approved: {name} }},\n"
+            for approval_id, name in zip(ids, names, strict=True)
+        )
         return (
+            f"// Define {', '.join(names)} as true or false.\n"
+            f"{check_of(source.agent_id, check_parts(source.commit_ts, is_typescript=True))}"
             f"const chat = new Chat({json.dumps(thread.thread_id)}, client);\n"
             "const turn = chat.turn(); // Your tools read and write through it.\n"
-            f'await turn.append([{{ role: "tool", content: {json.dumps(responses)} }}]);\n'
+            f'await turn.append([{{ role: "tool", content: [\n{responses}] }}]);\n'
             "const messages = await chat.messages();\n"
             "await generateText({ model, tools, messages, ...turn.hooks });\n"
             "await turn.finish();"

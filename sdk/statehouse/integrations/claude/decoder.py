@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from statehouse._values.names import name_or_segment
+from statehouse.conversations._decoding.pasted_code import check_of, check_parts
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -40,6 +41,8 @@ from statehouse.integrations.claude.layout import claude_subpath, claude_subpath
 
 _AGENT_PREFIX: Final = "claude/"
 _SUBPATH_PREFIX: Final = "subpath/"
+_OPTIONS_CODE: Final = "options = ClaudeAgentOptions(session_store=store, resume="
+_QUERY_CODE: Final = "\nasync for message in query(prompt=new_input, options=options):\n    pass"
 _OUTPUT_ACCEPTED: Final = "Structured output provided successfully"
 _STOP_HOOK_FEEDBACK: Final = "Stop hook feedback:"
 _NOTICES: Final = ("<task-notification>", "<local-command-", "<command-", "[Request interrupted by")
@@ -80,19 +83,20 @@ class ClaudeDecoder(SessionDecoder):
         prefix = f"{agent_id.rpartition('/')[0]}/"
         # A subagent's entries are not in the session's own transcript.
         uuid = "" if path else as_text(as_dict(entry.item).get("uuid"))
-        code = (
-            "query(prompt=new_input, options=ClaudeAgentOptions(session_store=store, resume=",
-            f", resume_session_at={uuid!r}))" if uuid else "))",
-        )
+        end = f", resume_session_at={uuid!r})" if uuid else ")"
         return ResumePoint(
-            entry.row.commit_ts, agent_prefix=prefix, code_parts=code, requires_uuid=True
+            entry.row.commit_ts,
+            agent_prefix=prefix,
+            code_parts=(_OPTIONS_CODE, end + _QUERY_CODE),
+            requires_uuid=True,
+            check_parts=check_parts(entry.row.commit_ts),
         )
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
-        options = f"ClaudeAgentOptions(session_store=store, resume={thread.thread_id!r})"
-        return f"query(prompt=new_input, options={options})"
+        check = check_of(source.agent_id, check_parts(source.commit_ts))
+        return f"{check}{_OPTIONS_CODE}{thread.thread_id!r}){_QUERY_CODE}"
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         match item:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
 
+from statehouse.conversations._decoding.pasted_code import check_of, check_parts, decision_names
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -70,22 +71,30 @@ class GoogleAdkDecoder(SessionDecoder):
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         prefix = agent_id.rpartition("/")[0]
         user = unquote(prefix.rpartition("/")[2])
-        code = f"runner.run_async(user_id={user!r}, session_id=", ", new_message=new_input)"
+        code = (
+            f"async for event in runner.run_async(user_id={user!r}, session_id=",
+            ", new_message=new_input):\n    pass",
+        )
         return ResumePoint(
-            entry.row.commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True
+            entry.row.commit_ts,
+            agent_prefix=f"{prefix}/",
+            code_parts=code,
+            escapes_name=True,
+            check_parts=check_parts(entry.row.commit_ts),
         )
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
         user = next(iter(thread.metadata.get("user_id", ())), "")
+        calls = [call for question in questions for call in question.tool_calls]
         parts = [
             f"types.Part(function_response=types.FunctionResponse(id={call.id!r},"
-            f" name={call.name!r}, response=answer))"
-            for question in questions
-            for call in question.tool_calls
+            f" name={call.name!r}, response={answer}))"
+            for call, answer in zip(calls, decision_names("answer", len(calls)), strict=True)
         ]
         return (
+            f"{check_of(source.agent_id, check_parts(source.commit_ts))}"
             f"parts = [{', '.join(parts) or 'types.Part(text=new_input)'}]\n"
             "message = types.Content(role='user', parts=parts)\n"
             f"async for event in runner.run_async(user_id={user!r},"

@@ -4,10 +4,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import ClassVar
 
+from statehouse.conversations._decoding.pasted_code import check_of, check_parts
 from statehouse.conversations._decoding.sessions import Entry
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import as_dict, as_text
-from statehouse.conversations.model import Conversation, Interrupt, Placeholder, Thread
+from statehouse.conversations.model import Conversation, Interrupt, Placeholder, ResumePoint, Thread
 from statehouse.integrations.chat.decoder import ChatDecoder
 from statehouse.integrations.chat.layout import ITEMS
 
@@ -35,13 +36,23 @@ class OpenAIAgentsDecoder(ChatDecoder):
         last = replace(last, status="interrupted", interrupts=questions)
         return replace(conversation, steps=(*earlier, last), interrupts=questions)
 
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        """Unlike a chat's, the code runs a turn, so it needs a check."""
+        point = super().resume_point(agent_id, path, entry)
+        return replace(point, check_parts=check_parts(point.commit_ts))
+
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
         return (
             "# A session does not hold the RunState. Use the one that result.to_state() returned.\n"
+            "# Define is_approved(item), which returns True or False.\n"
+            f"{check_of(source.agent_id, check_parts(source.commit_ts))}"
             "for item in state.get_interruptions():\n"
-            "    state.approve(item)  # or state.reject(item)\n"
+            "    if is_approved(item):\n"
+            "        state.approve(item)\n"
+            "    else:\n"
+            "        state.reject(item)\n"
             f"session = StatehouseSession({thread.thread_id!r}, client)\n"
             "await Runner.run(agent, state, session=session)"
         )

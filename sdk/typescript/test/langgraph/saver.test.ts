@@ -413,7 +413,7 @@ describe("a thread", () => {
     ]);
     expect(attributes).toMatchObject({ framework: ["langgraph"], user_id: ["u217"] });
     expect(attributes).not.toHaveProperty("status");
-    expect(code).toBe(
+    expect(code).toContain(
       'await graph.invoke(newInput, { configurable: { thread_id: "copy", "user_id": "u217" },' +
         ' metadata: {"user_id": "u217"} });',
     );

@@ -77,7 +77,7 @@ async def run(url, namespace):
 async def resume(url, namespace, thread, code):
     async with AsyncStatehouse(url, namespace) as client:
         runner = runner_of(client)
-        await execute(code, runner=runner, types=types, answer={"confirmed": True})
+        await execute(code, client=client, runner=runner, types=types, answer={"confirmed": True})
         return await thread_of(runner, thread.user)
 
 

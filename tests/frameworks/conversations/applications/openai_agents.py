@@ -74,5 +74,7 @@ async def resume(url, namespace, thread, code):
     async with AsyncStatehouse(url, namespace) as client:
         state = await RunState.from_json(AGENT, await client.get("run-states", thread.user))
         names = {"Runner": Runner, "StatehouseSession": StatehouseSession}
-        await execute(code, agent=AGENT, state=state, client=client, **names)
+        await execute(
+            code, agent=AGENT, state=state, client=client, is_approved=lambda _: True, **names
+        )
         return await thread_of(client, thread.user)

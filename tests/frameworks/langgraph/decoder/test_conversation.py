@@ -65,7 +65,7 @@ def test_every_resume_point_continues_with_its_code(statehouse):
         before = stored(graph, name)
         names = {"graph": graph, "Command": Command, "new_input": {"messages": ["more"]}}
         with suppress(RuntimeError):  # The tool's first attempt fails.
-            eval(step.resume.code(name).replace("...", "True"), names)
+            exec(step.resume.code(name), names | {"answer": True})
         assert decoded(statehouse, name) == stored(graph, name)
         assert stored(graph, name)[: len(before)] == before
         assert (
@@ -318,7 +318,7 @@ def test_the_code_of_the_inbox_and_of_a_fork_passes_the_config_again(statehouse)
     statehouse.fork("t", "copy", at=point.commit_ts)
     names = {"graph": graph, "Command": Command, "answer": "yes"}
     exec(code, names)
-    exec(point.code("copy").replace("...", "answer"), names)
+    exec(point.code("copy"), names)
     assert stored(graph, "t") == stored(graph, "copy") == ["hi", "yes pro"]
 
 

@@ -14,9 +14,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
+from statehouse.conversations._decoding.pasted_code import check_of, check_parts
 from statehouse.conversations._formats.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
-from statehouse.conversations.model import Interrupt, Thread
+from statehouse.conversations.model import Interrupt, Status, Thread
 
 _OWN_NAMES: Final = frozenset({"source", "step", "thread_id", "run_id", "run_attempt"})
 _OWN_PREFIXES: Final = ("checkpoint_", "langgraph_", "lc_", "ls_", "__")
@@ -25,12 +26,22 @@ _TEXT_LENGTH_MAX: Final = 2000
 _QUESTION_LENGTH_MAX: Final = 80
 _INTERRUPT_ID: Final = re.compile(r"[0-9a-f]{32}")
 """LangGraph takes a dict with any other key for the answer itself, which might count as a yes."""
+_MAY_BE_BREAKPOINT: Final = '"the graph may stop here for an approval"'
+
+
+def graph_check_parts(commit_ts: int, *, is_typescript: bool) -> tuple[str, str]:
+    """Return the `check_parts` that use the client of the graph's saver."""
+    diff = "graph.checkpointer.client.diff"
+    if not is_typescript:
+        return check_parts(commit_ts, diff)
+    before, after = check_parts(commit_ts, f"await {diff}", is_typescript=True)
+    return f"// @ts-ignore: the checkpointer is a StatehouseSaver.\n{before}", after
 
 
 def code_of_fork(
     metadata: Mapping[str, Any],
     *,
-    is_interrupted: bool,
+    status: Status,
     has_work: bool,
     checkpoint_id: str | None,
     is_typescript: bool,
@@ -42,18 +53,26 @@ def code_of_fork(
     )
     literal = json.dumps(values) if is_typescript else repr(values)
     fields = f", {literal[1:-1]}" if values else ""
+    is_interrupted = status == "interrupted"
+    may_be_breakpoint = has_work and not is_interrupted and status != "failed"
+    check = ""
+    if may_be_breakpoint:
+        check = _breakpoint_check(has_stopped=status == "pending", is_typescript=is_typescript)
     if is_typescript:
         argument = "null" if has_work else "newInput"
         argument = "new Command({ resume: answer })" if is_interrupted else argument
         fields += f", checkpoint_id: {quoted_id}" if checkpoint_id else ""
         end = f" }}, metadata: {literal} }});" if values else " } });"
-        return f"await graph.invoke({argument}, {{ configurable: {{ thread_id: ", fields + end
+        return (
+            f"{check}await graph.invoke({argument}, {{ configurable: {{ thread_id: ",
+            fields + end,
+        )
     argument = "None" if has_work else "new_input"
-    argument = "Command(resume=...)" if is_interrupted else argument
+    argument = "Command(resume=answer)" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
     start = f'{_imports_for(values)}graph.invoke({argument}, {{"configurable": {{"thread_id": '
-    return start, fields + end
+    return check + start, fields + end
 
 
 def code_of_resume(
@@ -61,12 +80,13 @@ def code_of_resume(
     metadata: Mapping[str, Any],
     questions: Sequence[Interrupt],
     *,
+    commit_ts: int,
     unknown_names: Sequence[str],
     is_typescript: bool,
 ) -> str:
     """Return the code that answers a thread's interrupts, or else retries its failed step.
 
-    The answers are left to the caller, so that running the code unread approves nothing.
+    The code raises if the thread has changed since `commit_ts`.
     `unknown_names` are values that the run may need, although `metadata` does not have them.
     """
     literal = json.dumps if is_typescript else repr
@@ -79,13 +99,31 @@ def code_of_resume(
         comments.insert(0, f"Add the run's credentials: {json.dumps(hidden)}")
     missing = ", ".join([*map(json.dumps, omitted), "context" if is_typescript else "context="])
     comments.append(f"Add the rest of what the run was given, such as {missing}.")
+    check = check_of(thread.agent_id, graph_check_parts(commit_ts, is_typescript=is_typescript))
+    if not questions and thread.status != "failed":
+        check += _breakpoint_check(has_stopped=True, is_typescript=is_typescript)
     if is_typescript:
         argument = f"new Command({{ resume: {answer} }})" if questions else "null"
         call = f"const config = {literal(config)};\nawait graph.invoke({argument}, config);"
-        return "".join(f"// {comment}\n" for comment in comments) + call
+        return "".join(f"// {comment}\n" for comment in comments) + check + call
     argument = f"Command(resume={answer})" if questions else "None"
     call = f"config = {literal(config)}\ngraph.invoke({argument}, config)  # or await graph.ainvoke"
-    return "".join(f"# {comment}\n" for comment in comments) + _imports_for(values) + call
+    return "".join(f"# {comment}\n" for comment in comments) + check + _imports_for(values) + call
+
+
+def _breakpoint_check(*, has_stopped: bool, is_typescript: bool) -> str:
+    """Return the code that lets the reader decide whether a call without input may go on.
+
+    Such a call passes a breakpoint, which no checkpoint records. If the run `has_stopped` here,
+    that may be one of a subgraph or of a call, which the graph does not list either.
+    """
+    if is_typescript:
+        listed = "(graph.interruptBefore?.length || graph.interruptAfter?.length) && "
+        condition = f"{'' if has_stopped else listed}!mayContinue"
+        return f"if ({condition})\n  throw new Error({_MAY_BE_BREAKPOINT});\n"
+    listed = "(graph.interrupt_before_nodes or graph.interrupt_after_nodes) and "
+    condition = f"{'' if has_stopped else listed}not may_continue"
+    return f"if {condition}:\n    raise RuntimeError({_MAY_BE_BREAKPOINT})\n"
 
 
 def _imports_for(values: Mapping[str, Any]) -> str:
@@ -119,8 +157,7 @@ def _is_printable(value: Any) -> bool:
 def _answers(questions: Sequence[Interrupt], *, is_typescript: bool) -> tuple[str, list[str]]:
     """Return the expression for `resume`, and comments that say what its variables are.
 
-    Each answer names its interrupt. Otherwise, code that is run late or twice would answer whatever
-    the thread asks by then.
+    Each answer names its interrupt, in case the thread asks another just after the code's check.
     """
     declare = "const " if is_typescript else ""
     literal, comment = (json.dumps, "//") if is_typescript else (repr, "#")
@@ -136,11 +173,12 @@ def _answers(questions: Sequence[Interrupt], *, is_typescript: bool) -> tuple[st
         example = _approval_of(question.value)
         # `json.dumps` escapes everything that could end the comment.
         asked = json.dumps([call.name for call in question.tool_calls] or question.value)
-        value = json.dumps(example) if example else "..."
+        subject = f"to {asked[:_QUESTION_LENGTH_MAX]}"
         entries.append(f"{literal(question.id)}: answer{number}")
-        comments.append(
-            f"{declare}answer{number} = {value}  {comment} to {asked[:_QUESTION_LENGTH_MAX]}"
-        )
+        if example:
+            comments.append(f"{declare}answer{number} = {json.dumps(example)}  {comment} {subject}")
+        else:  # No placeholder: `...` would be a yes.
+            comments.append(f"Define answer{number}, your answer {subject}")
     return f"{{{', '.join(entries)}}}", comments
 
 

@@ -38,7 +38,7 @@ from statehouse.integrations.langgraph._decoder.functional import (
     split_input,
 )
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, Task
-from statehouse.integrations.langgraph._decoder.resume_code import code_of_fork
+from statehouse.integrations.langgraph._decoder.resume_code import code_of_fork, graph_check_parts
 from statehouse.integrations.langgraph._decoder.serialization import error_text, message_of
 from statehouse.integrations.langgraph._decoder.state import message_channel, read_state
 from statehouse.integrations.langgraph._format.chunks import NO_VALUE
@@ -557,7 +557,7 @@ class StepBuilder:
                 path=self._path,
                 starts_run=name == INPUT,
                 has_input=name == INPUT,
-                resume=self._resume_point(parent.commit_ts, parent),
+                resume=self._resume_point(parent.commit_ts, parent, "pending"),
             )
             for index, name in enumerate(names)
         ]
@@ -582,12 +582,13 @@ class StepBuilder:
         passes_checkpoint_id = reruns and has_work and not self._path
         code = code_of_fork(
             checkpoint.metadata | checkpoint.uuid_users,
-            is_interrupted=status == "interrupted",
+            status=status,
             has_work=bool(has_work or status == "failed"),
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
             is_typescript=checkpoint.is_typescript,
         )
-        return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
+        check = graph_check_parts(commit_ts, is_typescript=checkpoint.is_typescript)
+        return ResumePoint(commit_ts, checkpoint.id, code_parts=code, check_parts=check)
 
 
 class _Authors:

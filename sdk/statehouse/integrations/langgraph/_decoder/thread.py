@@ -141,6 +141,7 @@ class LangGraphDecoder(Decoder):
             thread,
             metadata,
             questions,
+            commit_ts=source.commit_ts,
             unknown_names=await _omitted_user_names(source, thread, metadata),
             is_typescript=bool(latest and latest.is_typescript),
         )

@@ -1,0 +1,94 @@
+/** The code that the console offers for pasting decides nothing and repeats nothing. */
+import { Command, interrupt, MessagesAnnotation, START, StateGraph } from "@langchain/langgraph";
+import { generateText, type ModelMessage, tool } from "ai";
+import { expect, test } from "vitest";
+import { z } from "zod";
+import { Chat, type Statehouse } from "../src/index.js";
+import { StatehouseSaver } from "../src/langgraph/index.js";
+import { model, script } from "./ai-sdk/application.js";
+import { connect, gateway, python } from "./helpers.js";
+
+const CONFIG = { configurable: { thread_id: "t" } };
+const AsyncFunction = (async () => {}).constructor as FunctionConstructor;
+
+async function run(code: string, names: Record<string, unknown>): Promise<void> {
+  await new AsyncFunction(...Object.keys(names), code)(...Object.values(names));
+}
+
+async function codeOf(client: Statehouse, statements: string[]): Promise<string> {
+  const program = `
+import sys
+from statehouse import Statehouse, conversations
+from statehouse.conversations._threads.overview import stop_of
+with Statehouse(sys.argv[1], namespace=sys.argv[2]) as db:
+    ${statements.join("\n    ")}`;
+  return python(program, gateway.directory, client.namespace);
+}
+
+const inboxCode = (client: Statehouse) =>
+  codeOf(client, [
+    "print(stop_of(db, conversations.find_threads(db)[0], db.head().commit_ts).code)",
+  ]);
+
+const forkCode = (client: Statehouse, step = -1) =>
+  codeOf(client, [
+    `point = conversations.read(db, "t").steps[${step}].resume`,
+    'db.fork("t", "trial", at=point.commit_ts)',
+    'print(point.code("trial"))',
+  ]);
+
+function shop(client: Statehouse, approve: () => unknown, interruptBefore: "pay"[] = []) {
+  const paid: number[] = [];
+  const graph = new StateGraph(MessagesAnnotation)
+    .addNode("plan", () => ({ messages: ["I will refund you."] }))
+    .addNode("pay", () => {
+      if (approve()) paid.push(80);
+      return { messages: ["Done."] };
+    })
+    .addEdge(START, "plan")
+    .addEdge("plan", "pay")
+    .compile({ checkpointer: new StatehouseSaver(client), interruptBefore });
+  return { graph, paid };
+}
+
+/** Run the code unchanged, then with the decision, and then again. It must pay once. */
+async function expectOnePayment(code: string, names: object, decision: object, paid: number[]) {
+  await expect(run(code, { ...names })).rejects.toThrow(ReferenceError);
+  expect(paid).toEqual([]);
+  await run(code, { ...names, ...decision });
+  await expect(run(code, { ...names, ...decision })).rejects.toThrow("has changed since");
+  expect(paid).toEqual([80]);
+}
+
+test.each([
+  ["the inbox", inboxCode],
+  ["a fork", forkCode],
+])("the code of %s answers an interrupt only if told, and once", async (_, codeFor) => {
+  const client = connect();
+  const { graph, paid } = shop(client, () => interrupt("Refund 80 euros?"));
+  await graph.invoke({ messages: ["Refund me"] }, CONFIG);
+  await expectOnePayment(await codeFor(client), { graph, Command }, { answer: true }, paid);
+});
+
+test("the code of a fork passes a breakpoint only if told, and once", async () => {
+  const client = connect();
+  const { graph, paid } = shop(client, () => true, ["pay"]);
+  await graph.invoke({ messages: ["Refund me"] }, CONFIG);
+  await expectOnePayment(await forkCode(client, 1), { graph }, { mayContinue: true }, paid);
+});
+
+test("the code of the inbox approves a chat's tool only if told, and once", async () => {
+  const client = connect();
+  const paid: number[] = [];
+  const execute = async () => paid.push(80);
+  const tools = { refund: tool({ inputSchema: z.object({}), needsApproval: true, execute }) };
+  script.splice(0, Infinity, { tool: "refund" }, "Done");
+  const chat = new Chat<ModelMessage>("ben", client);
+  const turn = chat.turn();
+  await turn.append([{ role: "user", content: "Refund me" }]);
+  await generateText({ model, tools, messages: await chat.messages(), ...turn.hooks });
+  await turn.finish();
+
+  const names = { Chat, client, generateText, model, tools };
+  await expectOnePayment(await inboxCode(client), names, { isApproved: true }, paid);
+});
