@@ -112,16 +112,22 @@ class Components:
         self.settings.directory.store(identity)
         self.identity = identity
 
-    def close(self) -> None:
-        """Close sockets and files. Everything that was acknowledged is already durable."""
+    def disconnect(self) -> None:
+        """Close all sockets."""
         self.snapshots.close()
         self.links.close()
         if self.listener is not None:
             self.listener.close()
         self.wakeup.close()
         self.poller.close()
-        with contextlib.suppress(OSError):
-            self.journal.close()
+
+    def close_files(self) -> None:
+        """Close the journal. Raises FilesLostError, after saving what it can, if files are gone."""
+        try:
+            self.restart_check.save_if_files_are_lost(self.identity)
+        finally:
+            with contextlib.suppress(OSError):
+                self.journal.close()
 
 
 def start_components(
@@ -318,7 +324,7 @@ def _assemble(
         gate=gate,
         wakeup=wakeup,
         marker=marker,
-        restart_check=RestartCheck(settings.directory),
+        restart_check=RestartCheck(settings.directory, journal, machine),
         listener=listener,
         report=report,
     )

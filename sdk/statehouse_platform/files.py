@@ -4,6 +4,7 @@ import errno
 import io
 import os
 import stat
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, Final
@@ -67,6 +68,20 @@ def lock(descriptor: int, *, wait: bool = False) -> None:
         _system.locking(descriptor, _system.LK_NBLCK, 1)
     except PermissionError as error:
         raise BlockingIOError(errno.EAGAIN, error.strerror) from None
+
+
+def deleted_open_files(directory: Path) -> dict[str, Path]:
+    """Return the deleted files of a directory that this process has open; none except on Linux.
+
+    Each former name maps to a path from which the content can still be read.
+    """
+    files, suffix, directory = {}, " (deleted)", directory.resolve()
+    for descriptor in Path("/proc/self/fd").glob("*"):
+        with suppress(FileNotFoundError):  # It was closed meanwhile.
+            target = descriptor.readlink()
+            if target.parent == directory and target.name.endswith(suffix):
+                files[target.name.removesuffix(suffix)] = descriptor
+    return files
 
 
 def allow_rename(file: IO[Any]) -> None:

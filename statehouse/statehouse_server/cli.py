@@ -199,7 +199,9 @@ def _read_erasures(erasures: str | None) -> list[ErasureExport]:
 @click.option("--new-cluster", is_flag=True, help="Create the new cluster in --data.")
 @click.option("--allow-removed", is_flag=True, help="Allow recovery from a removed member.")
 @click.option(
-    "--without-log", is_flag=True, help="Skip a corrupt Raft log. Commits only in the log are lost."
+    "--without-log",
+    is_flag=True,
+    help="Skip a corrupt or lost Raft log. Commits only in the log are lost.",
 )
 @_erased_option
 @_no_erasures_option
@@ -238,7 +240,7 @@ def recover(
             _make_cluster(source, settings, without_log, after_epoch, _read_erasures(erasures))
         else:
             click.echo(
-                "If a majority of members still have their disks, start them: no data is lost. "
+                "If a majority of members still have all their files, start them: no data is lost. "
                 "Otherwise inspect every surviving disk and pick the log with the highest term, "
                 "then the highest entry. Run this command on it with --new-cluster --data NEW."
             )
@@ -253,6 +255,8 @@ def _inspect_survivor(source: Path, without_log: bool) -> force_new_cluster.Surv
     click.echo(f"{identity.name} of cluster {identity.cluster_id}, which had the members {names}")
     click.echo(f"last commit:  {_format_head(survivor.head)}")
     click.echo(f"end of log:   entry {survivor.log_index} of term {survivor.log_term}")
+    if without_log:
+        click.echo("Its log is skipped, so these figures describe only its state.")
     return survivor
 
 

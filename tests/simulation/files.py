@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from statehouse_cluster.disk.files import FileStatus
+
 SECTOR_BYTES = 512
 
 
@@ -214,6 +216,11 @@ class SimulatedFiles:
     def size(self, handle: int) -> int:
         self._step()
         return len(self._file(handle).current)
+
+    def status(self, path: Path) -> FileStatus:
+        """Injects no faults: a real one reads only the kernel's cache."""
+        file = self._find(path)
+        return FileStatus(id(file), len(file.current))
 
     def truncate(self, handle: int, size_bytes: int) -> None:
         fault = self._next_fault()

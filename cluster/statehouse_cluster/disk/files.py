@@ -11,7 +11,7 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from statehouse_platform.files import sync, sync_data, sync_directory
 
@@ -38,6 +38,13 @@ def is_file_manager_file(name: str) -> bool:
     return name in _FILE_MANAGER_FILES or name.startswith("._")
 
 
+class FileStatus(NamedTuple):
+    """What is at a path."""
+
+    inode: int
+    size_bytes: int
+
+
 class Files(Protocol):
     """A file system. Every method may raise OSError; sizes and offsets are in bytes."""
 
@@ -58,6 +65,9 @@ class Files(Protocol):
 
     def size(self, handle: int) -> int:
         """Return the size of the file."""
+
+    def status(self, path: Path) -> FileStatus:
+        """Return the status of the file that is now at `path`."""
 
     def truncate(self, handle: int, size_bytes: int) -> None:
         """Truncate the file to `size_bytes`."""
@@ -125,6 +135,10 @@ class RealFiles:
     def size(self, handle: int) -> int:
         return os.fstat(handle).st_size
 
+    def status(self, path: Path) -> FileStatus:
+        status = os.stat(path)
+        return FileStatus(status.st_ino, status.st_size)
+
     def truncate(self, handle: int, size_bytes: int) -> None:
         os.ftruncate(handle, size_bytes)
 
@@ -177,6 +191,15 @@ class DryRunFiles(RealFiles):
 
     def unlink(self, path: Path) -> None:
         pass
+
+
+def is_missing(files: Files, path: Path) -> bool:
+    """Whether a file is known not to exist. A failure to look does not show that."""
+    try:
+        files.status(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def read_file(files: Files, path: Path) -> bytes:

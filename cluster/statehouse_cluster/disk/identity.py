@@ -21,7 +21,7 @@ import msgspec
 from statehouse_platform.files import lock as lock_file
 
 from statehouse_cluster.disk import permissions
-from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_durably
+from statehouse_cluster.disk.files import Files, RealFiles, is_missing, read_file, write_durably
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
 
@@ -84,7 +84,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     removed: bool = False
     """Whether the node was removed from its cluster. This is permanent."""
     stale_reason: str = msgspec.field(default="", name="old_copy")
-    """If not empty, why this directory was found to be a stale copy. This is permanent."""
+    """If not empty, why this directory lacks what its node has acknowledged. This is permanent."""
     boots: BootHistory = BootHistory()
     """The boot history of this data directory."""
     peers: tuple[LastSeen, ...] = ()
@@ -120,6 +120,8 @@ class DataDirectory:
         self.path = path
         self._lock = lock
         self.files = files
+        self.store_count = 0
+        """How often this process has begun to store the identity."""
 
     @classmethod
     def open(cls, path: Path, files: Files | None = None) -> DataDirectory:
@@ -184,6 +186,25 @@ class DataDirectory:
         with suppress(OSError), os.scandir(self.state) as entries:
             yield from [Path(entry) for entry in entries if entry.is_dir()]
 
+    def lost_files(self) -> list[Path]:
+        """Return the identity file if it has been deleted."""
+        path = self.path / IDENTITY_FILE
+        return [path] if is_missing(self.files, path) else []
+
+    def is_replaced(self, identity: Identity) -> bool:
+        """Whether the path no longer leads to the directory in which `identity` was stored.
+
+        Either the lock file or the identity may be missing, but then the other must be ours.
+        """
+        try:
+            stored = None if self.lost_files() else self.load()
+            if is_missing(self.files, self.path / LOCK_FILE):
+                return stored != identity
+            is_own_lock = os.path.samestat(os.stat(self.path / LOCK_FILE), os.fstat(self._lock))
+        except (OSError, IdentityError):
+            return True
+        return not is_own_lock or stored not in (None, identity)
+
     def identify(self, name: str) -> Identity:
         """Return the stored identity, first creating it durably if the directory is new.
 
@@ -226,6 +247,7 @@ class DataDirectory:
 
     def store(self, identity: Identity) -> None:
         """Replace the stored identity durably."""
+        self.store_count += 1
         write_durably(self.files, self.path / IDENTITY_FILE, _encode(identity))
 
     def close(self) -> None:

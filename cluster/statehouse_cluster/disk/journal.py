@@ -12,25 +12,29 @@ record.py distinguishes a torn tail from corruption; `_open_directory` handles b
 After an I/O error the journal is unusable and the process must exit: it is unknown what was
 written, and a second fsync could succeed although the kernel has dropped the dirty pages.
 
+Writing to a deleted file succeeds, so each flush first checks that its segment is still in place.
+If not, it raises FileLostError, and the journal stays usable for `rebuild`.
+
 Not thread-safe. While `run_long` is in progress, the owning thread may read but must not write.
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
 from statehouse_cluster.disk.entries import APPLICATION, EntryCache, LogEntry, LogView
-from statehouse_cluster.disk.files import TEMP_SUFFIX, Files, RunLong, run_inline
+from statehouse_cluster.disk.files import TEMP_SUFFIX, Files, RunLong, is_missing, run_inline
 from statehouse_cluster.disk.record import (
     PAYLOAD_BYTES_MAX,
+    FileLostError,
     JournalCorruptError,
     JournalFailedError,
 )
-from statehouse_cluster.disk.segment import Segment, parse_segment_name
+from statehouse_cluster.disk.segment import Presence, Segment, parse_segment_name
 from statehouse_cluster.disk.vote import TERM_MAX, VOTE_NAME, Vote, load_vote, store_vote
 from statehouse_cluster.interfaces import entry_digest
 
@@ -180,8 +184,9 @@ class Journal:
         self._check_usable()
         if not self._pending:
             return
+        segment = self._segments[-1]
+        self._check_in_place(segment)
         with self._disk():
-            segment = self._segments[-1]
             if segment.size_bytes >= self._segment_bytes and len(segment):
                 segment = self._begin_segment(segment)
             segment.write_batch(self._files, self._pending, self.run_long, is_slow=self.is_slow)
@@ -261,19 +266,42 @@ class Journal:
         self._check_usable()
         if index < 0 or not 0 <= term <= TERM_MAX:
             raise ValueError(f"invalid base entry: index {index}, term {term}")
-        base = LogEntry(BASE_PAYLOAD, index, term)
+        self._replace_log([LogEntry(BASE_PAYLOAD, index, term)], digest)
+
+    def lost_files(self) -> list[Path]:
+        """Return the journal's files that another program has deleted or changed."""
+        files, vote = self._files, self._directory / VOTE_NAME
+        lost = [
+            segment.path
+            for segment in self._segments
+            if segment.presence(files) is not Presence.INTACT
+            or (self._usable and segment.has_lost_header(files))
+        ]
+        # After a failed write, the files differ from this object through no other program's fault.
+        if not self._usable:
+            lost = [path for path in lost if is_missing(files, path)]
+        return [*lost, vote] if is_missing(files, vote) else lost
+
+    def has_foreign_files(self) -> bool:
+        """Whether the directory has a segment that this journal has not written."""
+        own = {s.path.name for s in self._segments if s.presence(self._files) != Presence.REPLACED}
+        with suppress(FileNotFoundError):
+            names = self._files.list_directory(self._directory)
+            return any(parse_segment_name(name) for name in names if name not in own)
+        return False
+
+    def rebuild(self, index: int, term: int, digest: int) -> None:
+        """Like `reset`, but keep the flushed entries after `index`, and store the vote again.
+
+        The entries come from the cache, the open segment and the files that remain. Raises
+        FileLostError if one is in none of them.
+        """
+        kept = list(self.view(index + 1, self._flushed_index + 1))
         with self._disk():
-            self._segments[-1].close(self._files)
-            segment = Segment(self._directory, self._generation + 1, index, digest)
-            segment.create(self._files, [base])
-            replaced, self._segments = self._segments, [segment]
-            for old in replaced:
-                self._files.unlink(old.path)
-        self._generation += 1
-        self._pending = []
-        self._cache.keep(range(0))
-        self.first_index = self.last_index = index
-        self._last_term = term
+            self._files.make_directory(self._directory)
+            self._files.sync_directory(self._directory.parent)
+            store_vote(self._files, self._directory, self._vote)
+        self._replace_log([LogEntry(BASE_PAYLOAD, index, term), *kept], digest)
 
     def set_term_and_vote(self, term: int, vote: str | None) -> None:
         """Durably store the term and vote. Terms never decrease, and each allows only one vote."""
@@ -307,11 +335,33 @@ class Journal:
         return self._segments[bisect_right(self._segments, index, key=attrgetter("base_index")) - 1]
 
     def _read(self, index: int) -> LogEntry:
+        segment = self._segment_of(index)
         with self._disk():
-            entries = self._segment_of(index).read(self._files, index)
+            is_readable = segment.is_readable(self._files)
+            entries = segment.read(self._files, index) if is_readable else []
+        if not is_readable:
+            raise FileLostError(segment.path)
         for entry in reversed(entries):
             self._cache.put(entry)
         return entries[0]
+
+    def _check_in_place(self, segment: Segment) -> None:
+        if segment.presence(self._files) is not Presence.INTACT:
+            raise FileLostError(segment.path)
+
+    def _replace_log(self, entries: Sequence[LogEntry], digest: int) -> None:
+        with self._disk():
+            self._segments[-1].close(self._files)
+            segment = Segment(self._directory, self._generation + 1, entries[0].index, digest)
+            segment.create(self._files, entries)
+            replaced, self._segments = self._segments, [segment]
+            for old in replaced:
+                self._unlink(old)
+        self._generation += 1
+        self._pending = []
+        self._cache.keep(range(0))
+        self.first_index, self.last_index = entries[0].index, entries[-1].index
+        self._last_term = entries[-1].term
 
     def _begin_segment(self, previous: Segment) -> Segment:
         digest = self.digest_at(previous.last_index)
@@ -332,8 +382,12 @@ class Journal:
             self._segments[-1].truncate_from(self._files, index)
 
     def _remove(self, segment: Segment) -> None:
-        self._files.unlink(segment.path)
+        self._unlink(segment)
         self._files.sync_directory(self._directory)
+
+    def _unlink(self, segment: Segment) -> None:
+        with suppress(FileNotFoundError):  # Another program was faster.
+            self._files.unlink(segment.path)
 
     @contextmanager
     def _disk(self) -> Iterator[None]:

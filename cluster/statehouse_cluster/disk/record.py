@@ -11,7 +11,8 @@ from zlib import crc32
 
 LOST_JOURNAL_ADVICE = (
     "Replace this member: remove it from the cluster and add a new one with a new data directory. "
-    "If it is the only member, recover its state (DIR is its data directory): "
+    "If it is the only member, or a majority is affected, recover the most recent state instead "
+    "(DIR is its data directory): "
     "`statehoused recover --from DIR --without-log --new-cluster --data NEW`"
 )
 """What to do when only the journal is lost or corrupt."""
@@ -28,6 +29,13 @@ class JournalCorruptError(Exception):
         self.path = path
         self.offset = offset
         self.reason = reason
+
+
+class FileLostError(Exception):
+    """Another program has deleted or changed a file in use. The call has changed nothing."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"{path} was deleted or changed while it was in use")
 
 
 class JournalFailedError(Exception):

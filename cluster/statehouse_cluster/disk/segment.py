@@ -10,6 +10,7 @@ import re
 import struct
 from array import array
 from collections.abc import Sequence
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -51,6 +52,16 @@ def parse_segment_name(name: str) -> tuple[int, int] | None:
     return (int(match[1]), int(match[2])) if match else None
 
 
+class Presence(Enum):
+    """What is at a segment's path."""
+
+    INTACT = auto()
+    LOST = auto()
+    """Nothing, or an empty file, as log rotation leaves."""
+    REPLACED = auto()
+    """Other content, which may be from another copy of the directory."""
+
+
 class Segment:
     """One segment file. Only the journal's last segment is open for writing."""
 
@@ -58,6 +69,7 @@ class Segment:
         "_generation",
         "_handle",
         "_header",
+        "_inode",
         "_offsets",
         "_seed",
         "_terms",
@@ -80,6 +92,7 @@ class Segment:
         self._offsets = array("Q")
         self._terms = array("Q")
         self._handle: int | None = None
+        self._inode = 0
 
     def __len__(self) -> int:
         return len(self._offsets)
@@ -95,6 +108,33 @@ class Segment:
     def open(self, files: Files) -> None:
         """Open the file for writing."""
         self._handle = files.open(self.path)
+        self._inode = files.status(self.path).inode
+
+    def presence(self, files: Files) -> Presence:
+        """Compare the file at the path with what was written, by one system call."""
+        try:
+            inode, size_bytes = files.status(self.path)
+        except (FileNotFoundError, NotADirectoryError):
+            return Presence.LOST
+        except OSError:
+            return Presence.INTACT  # A failure to look is no finding.
+        # Some file systems renumber a file that is not open.
+        is_same_file = self._handle is None or inode == self._inode
+        if is_same_file and size_bytes == self.size_bytes:
+            return Presence.INTACT
+        return Presence.REPLACED if size_bytes else Presence.LOST
+
+    def is_readable(self, files: Files) -> bool:
+        """Whether the content is still there. An open file keeps it when it is deleted."""
+        if self._handle is None:
+            return self.presence(files) is not Presence.LOST
+        return files.size(self._handle) > 0
+
+    def has_lost_header(self, files: Files) -> bool:
+        """Whether the open file was emptied just before a write, which restored its size."""
+        if self._handle is None:
+            return False
+        return files.read(self._handle, 0, _HEADER_BYTES) == bytes(_HEADER_BYTES)
 
     def close(self, files: Files) -> None:
         if self._handle is not None:

@@ -55,21 +55,29 @@ def record_clean_close(path: Path) -> None:
         (path / _CLOSED_FILE).write_bytes(_fingerprint(path))
 
 
-def replacement_check(path: Path) -> Callable[[], bool]:
+def replacement_check(directory: DataDirectory) -> Callable[[], bool]:
     """Return a function that tells whether a running node's directory was removed or overwritten.
 
-    The identity changes at every start and never afterwards, so any other copy has a different one.
+    The identity changes at every start, so any other copy has a different one. Later, the node
+    writes it only to save itself after files were deleted, and that must not be interrupted.
     """
 
-    def status() -> tuple[int, ...]:
+    def status(name: str) -> tuple[int, ...]:
         try:
-            lock, identity = os.stat(path / LOCK_FILE), os.stat(path / IDENTITY_FILE)
+            file = os.stat(directory.path / name)
         except (FileNotFoundError, NotADirectoryError):
             return ()
-        return lock.st_dev, lock.st_ino, identity.st_ino, identity.st_mtime_ns
+        return file.st_dev, file.st_ino, file.st_mtime_ns if name == IDENTITY_FILE else 0
 
-    initial = status()
-    return lambda: not initial or status() != initial
+    lock, identity, store_count = status(LOCK_FILE), status(IDENTITY_FILE), directory.store_count
+
+    def is_replaced() -> bool:
+        if not lock or status(LOCK_FILE) != lock:
+            return True
+        is_other_identity = status(IDENTITY_FILE) not in ((), identity)
+        return is_other_identity and directory.store_count == store_count
+
+    return is_replaced
 
 
 def _examine(directory: DataDirectory, *, with_wal: bool) -> State:

@@ -8,6 +8,7 @@ from typing import Final, NoReturn
 
 from statehouse_cluster.disk.identity import CORRUPT_IDENTITY_ADVICE
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
+from statehouse_cluster.restart_check import FilesLostError
 from statehouse_proto import local_socket
 
 from statehouse_server import logs
@@ -28,6 +29,7 @@ class Reporter:
 
     def __init__(self) -> None:
         self._client: int | None = os.dup(1)
+        self._directory: Path | None = None
 
     def log_to(self, directory: Path) -> None:
         """Redirect all further output to the directory's log file. Raises OSError."""
@@ -39,6 +41,7 @@ class Reporter:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
         logs.configure("warning", "text")
+        self._directory = directory
 
     def ready(self) -> None:
         self._send(local_socket.READY)
@@ -54,13 +57,22 @@ class Reporter:
         """Exit immediately, so that data that cannot be trusted is never served."""
         try:
             reason = _describe(error)
-            if not isinstance(error, EmbeddedOpenError):
+            if isinstance(error, FilesLostError):
+                self._reopen_log()
+                _log.error(f"Files are gone; the node is stopping: {reason}")
+            elif not isinstance(error, EmbeddedOpenError):
                 # A traceback would repeat the advice that `_describe` has replaced.
                 cause = error if reason == str(error) else None
                 _log.error(f"Fatal error; the node is stopping: {reason}", cause=cause)
             self._send(local_socket.FAILED + logs.printable(reason).encode())
         finally:
             os._exit(_EXIT_FAULT)
+
+    def _reopen_log(self) -> None:
+        """Whatever deleted the data's `*.log` files has probably deleted this one too."""
+        if self._directory and (self._directory / local_socket.SUBDIRECTORY).is_dir():
+            with suppress(OSError):
+                self.log_to(self._directory)
 
     def _send(self, line: bytes) -> None:
         if self._client is not None:
@@ -91,7 +103,7 @@ def _describe(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     # RocksDB reports OS errors only as text, and the advice in them is for clusters.
     for reason in map(os.strerror, _WRITE_ERRORS):
-        if reason in text:
+        if reason in text and not isinstance(error, FilesLostError):
             return f"cannot write to its disk ({reason}); no data was lost: fix that and try again"
     for cluster_advice, embedded_advice in _ADVICE_WITHOUT_PEERS.items():
         text = text.replace(cluster_advice, embedded_advice)

@@ -20,6 +20,7 @@ from pathlib import Path
 from threading import RLock
 
 import msgspec
+from statehouse_cluster.disk.files import RealFiles, is_missing
 from statehouse_platform.files import lock, sync, sync_directory
 
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
@@ -95,6 +96,15 @@ class StoreDirectory:
     def durable_index(self) -> int:
         """The lowest applied index that the database in use may have."""
         return self._current.durable_index
+
+    def lost_files(self) -> list[Path]:
+        """`current.json`, if it has been deleted."""
+        file = self.path / _CURRENT_FILE
+        return [file] if is_missing(RealFiles(), file) else []
+
+    def mark_saved(self, index: int) -> None:
+        """Like `mark_durable`, but writes the record even if it has not changed."""
+        self._write(durable_index=index)
 
     def mark_ready(self) -> None:
         """Records that the new database is complete and synced."""
