@@ -116,8 +116,15 @@ def test_refused_certificates_are_logged(secure):
         admin.auth.revoke_certificate(x509.serial(certificate.encode()))
     for name in ("stranger", "leaver"):
         secure.call(node, CLUSTER_SERVICE, "Status", user=name)
-    eventually(lambda: "user=leaver certificate=revoked client=ipv4:" in node.log.read_text())
-    assert node.log.read_text().count('user=stranger certificate="not of a user" client=') == 1
+    eventually(
+        lambda: re.search(
+            r'user=leaver client=ipv4:\S+ reason="certificate revoked"', node.log.read_text()
+        )
+    )
+    assert (
+        len(re.findall(r'user=stranger client=\S+ reason="no such user"', node.log.read_text()))
+        == 1
+    )
 
 
 def test_audit_lists_who_changed_retention_rules(secure, ctl):

@@ -157,7 +157,7 @@ class AccessController:
     async def _certificate_caller(self, context: Context) -> Caller:
         owner = self.owners.owner(context)
         if not owner:
-            self.denials.record(certificate="missing, or without a user", client=context.peer())
+            self.denials.record("no certificate of a user", client=context.peer())
             problem = "the call has no token, and " if self._clients == BOTH else ""
             raise RequestError(
                 Reason.NOT_AUTHENTICATED,
@@ -167,7 +167,7 @@ class AccessController:
         try:
             user = user_of(owner, header_of(context, FOR_USER))
         except RequestError:
-            self.denials.record(user=owner, certificate="not of a node", client=context.peer())
+            self.denials.record("only a node may act for a user", user=owner, client=context.peer())
             raise
         caller = (
             KnownCaller(self, context, user)

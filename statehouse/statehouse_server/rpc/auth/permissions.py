@@ -33,6 +33,7 @@ NODE: Final = "node"
 _NODE_OWNER: Final = f"{NODE}/"
 """The owner of node tokens. It cannot collide, because user names have no slash."""
 
+_REVOKED_TOKENS_MAX: Final = 10_000
 _CACHE_SIZE_MAX: Final = 10_000
 """The size of the permission cache, in agents per user and verb."""
 _CACHED_NAME_LENGTH_MAX: Final = 256
@@ -142,6 +143,10 @@ class AccessRules:
         old_records = previous._records if previous else {}
         self._tokens: dict[bytes, tuple[str, int]] = dict(previous._tokens) if previous else {}
         """Maps a token hash to its owner and its expiry in microseconds (0: never)."""
+        self._revoked_tokens: dict[bytes, tuple[str, int]] = (
+            previous._revoked_tokens if previous else {}
+        )
+        """The last entries that left `_tokens`. Only for the log, and lost in a restart."""
         self._permissions: dict[str, Permissions] = dict(previous._permissions) if previous else {}
         self._budgets: dict[str, Budget] = previous._budgets if previous else {}
         """Quota usage, which carries over when the rules change."""
@@ -161,8 +166,17 @@ class AccessRules:
         for user in added:
             if isinstance(user, User):
                 self._tokens.update(_token_entries(user))
+        self._remember_revoked_tokens(user for user in removed if isinstance(user, User))
         self.clients: dict[str, Permissions] = {}
         """A cache keyed by the `authorization` header, for tokens that never expire."""
+
+    def _remember_revoked_tokens(self, changed_users: Iterable[User]) -> None:
+        for user in changed_users:
+            for digest, entry in _token_entries(user).items():
+                if digest not in self._tokens:
+                    self._revoked_tokens[digest] = entry
+        while len(self._revoked_tokens) > _REVOKED_TOKENS_MAX:
+            del self._revoked_tokens[next(iter(self._revoked_tokens))]
 
     @cached_property
     def revoked(self) -> tuple[frozenset[str], dict[str, int]]:
@@ -212,6 +226,15 @@ class AccessRules:
     def has_token(self, digest: bytes) -> bool:
         """Whether the token is known, even if it has expired."""
         return digest in self._tokens
+
+    def why_refused(self, digest: bytes, now_us: int) -> tuple[str, str]:
+        """Why a token is not accepted, and its owner, or "" if that is unknown."""
+        entry = self._tokens.get(digest) or self._revoked_tokens.get(digest)
+        if entry is None:
+            return "token unknown or revoked", ""
+        name, expires_at_us = entry
+        reason = "token expired" if 0 < expires_at_us <= now_us else "token revoked"
+        return reason, NODE if name == _NODE_OWNER else name
 
     def _role(self, name: str) -> Role:
         record = self._records.get(ROLES + name)
