@@ -81,6 +81,7 @@ class AsyncCluster(AsyncGroup):
             UnavailableError: There is no leader, or the call was interrupted. The addition may
                 still be in progress; check `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.iterate(cluster.add_member, peer_address)
@@ -100,6 +101,7 @@ class AsyncCluster(AsyncGroup):
             MembershipError: No member responds there, or it still runs at its old address.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return await self._session.run(cluster.update_member, peer_address)
@@ -113,6 +115,7 @@ class AsyncCluster(AsyncGroup):
         Raises:
             UnavailableError: No quorum stored it within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return await self._session.run(cluster.commit_no_op)
@@ -131,6 +134,7 @@ class AsyncCluster(AsyncGroup):
             UnavailableError: The call did not finish. The member may have been removed; check
                 `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return await self._session.run(cluster.remove_member, name)
@@ -226,6 +230,11 @@ class AsyncCluster(AsyncGroup):
             MembershipError: The transfer was rejected.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return await self._session.run(cluster.transfer_leadership, name)
+
+    async def _require_one(self) -> None:
+        """Raise MixedClustersError if the addresses belong to two writable clusters."""
+        await self._session.run(cluster.require_one_cluster)

@@ -66,6 +66,28 @@ async def status_of_only_cluster(session: Session) -> cluster.StatusResponse:
     return response
 
 
+async def require_one_cluster(session: Session) -> None:
+    """Make the check of `status_of_only_cluster` for a call that also works without a leader."""
+    response = await session.status()
+    if not response.leader_name:
+        response = await _status_with_leader(session) or response
+    if response.leader_name:
+        await session.reject_mixed_clusters(response)
+
+
+async def _status_with_leader(session: Session) -> cluster.StatusResponse | None:
+    """Fetch the status of a node that has a leader, asking each address once."""
+    request = cluster.StatusRequest()
+    for address in session.addresses():
+        with suppress(StatehouseError):
+            response: cluster.StatusResponse = await session.call_node(
+                "Status", address, request, ATTEMPT_TIMEOUT_S
+            )
+            if response.leader_name:
+                return response
+    return None
+
+
 async def _status_of_member(session: Session) -> NodeStatus | None:
     """Fetch the status of a serving node. Other nodes may have an outdated member list."""
     for address in session.addresses():
@@ -88,14 +110,14 @@ async def health(session: Session) -> str:
             except UnavailableError as error:
                 reasons.append(str(error))
                 continue
-            is_serving = node.lifecycle == "serving" and node.leader_name
-            if is_serving and not node.problem:
+            is_serving = node.lifecycle == "serving"
+            if is_serving and node.leader_name and not node.problem:
                 return "ok"
             responded = True
             leader = node.leader_name or "no leader: is a quorum of nodes running?"
             state = (
                 f"not ready: {node.problem}"
-                if is_serving
+                if is_serving and node.problem
                 else f"{node.lifecycle} and reports {leader}"
             )
             reasons.append(f"{address} is {state}")
@@ -127,6 +149,7 @@ async def initialize(session: Session) -> None:
 
 async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iterable[Any], None]:
     """Add the node at this peer address, yielding progress until it is a voter."""
+    await status_of_only_cluster(session)
     request = cluster.AddMemberRequest(peer_address=peer_address)
     retry = session.retry_state("AddMember")
     while True:
@@ -152,6 +175,7 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
 
 async def update_member(session: Session, peer_address: str) -> Member:
     """Record the new addresses of the member at this address, and return it."""
+    await status_of_only_cluster(session)
     request = cluster.UpdateMemberRequest(peer_address=peer_address)
     member: Member = decode.from_wire((await reads.read_one(session, request)).member)
     return member
@@ -159,12 +183,14 @@ async def update_member(session: Session, peer_address: str) -> Member:
 
 async def remove_member(session: Session, name: str) -> list[Member]:
     """Remove a member and return the remaining ones."""
+    await status_of_only_cluster(session)
     request = cluster.RemoveMemberRequest(name=name)
     return list(decode.from_wire((await reads.read_one(session, request)).members))
 
 
 async def transfer_leadership(session: Session, name: str | None) -> Leader:
     """Transfer leadership to the named member, or to the most up-to-date one."""
+    await status_of_only_cluster(session)
     request = cluster.TransferLeadershipRequest(name=name or "")
     response = await reads.read_one(session, request)
     return Leader(response.leader_name, response.leader_address, response.term)
@@ -227,6 +253,7 @@ def _erasure_of(row: history.ErasureRecord) -> ErasureRecord:
 
 async def commit_no_op(session: Session) -> int:
     """Commit an empty log entry and return its index."""
+    await status_of_only_cluster(session)
     index: int = (await reads.read_one(session, cluster.CommitNoOpRequest())).index
     return index
 

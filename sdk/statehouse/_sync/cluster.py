@@ -82,6 +82,7 @@ class Cluster(Group):
             UnavailableError: There is no leader, or the call was interrupted. The addition may
                 still be in progress; check `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.iterate(cluster.add_member, peer_address)
@@ -101,6 +102,7 @@ class Cluster(Group):
             MembershipError: No member responds there, or it still runs at its old address.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.run(cluster.update_member, peer_address)
@@ -114,6 +116,7 @@ class Cluster(Group):
         Raises:
             UnavailableError: No quorum stored it within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.run(cluster.commit_no_op)
@@ -132,6 +135,7 @@ class Cluster(Group):
             UnavailableError: The call did not finish. The member may have been removed; check
                 `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.run(cluster.remove_member, name)
@@ -227,6 +231,11 @@ class Cluster(Group):
             MembershipError: The transfer was rejected.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
+            MixedClustersError: The addresses belong to two clusters. Nothing was changed.
         """
         self._scope.check_unfenced()
         return self._session.run(cluster.transfer_leadership, name)
+
+    def _require_one(self) -> None:
+        """Raise MixedClustersError if the addresses belong to two writable clusters."""
+        self._session.run(cluster.require_one_cluster)

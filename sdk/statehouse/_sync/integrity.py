@@ -41,6 +41,7 @@ class Integrity(Group):
 
         Raises:
             InvalidRequestError: Both `agent_id` and `after` are given.
+            MixedClustersError: No `address` is given, and the client's belong to two clusters.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         self._scope.check_unpinned()
