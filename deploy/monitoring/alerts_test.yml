@@ -169,7 +169,7 @@ tests:
         alertname: StatehouseNoLeader
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
-            exp_annotations: {summary: "a has no leader and cannot accept writes. Start the members that are down.", runbook: "docs/runbook.md#statehousenoleader"}
+            exp_annotations: {summary: "a has no leader and cannot accept writes. Start the members that are down, and restart those that hang.", runbook: "docs/runbook.md#statehousenoleader"}
   - name: a disk is full, all nodes are down, commits are rejected
     interval: 15s
     input_series:

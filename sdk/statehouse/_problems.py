@@ -5,6 +5,7 @@ of deploy/monitoring/alerts.yml that is about the nodes' current state, with the
 What a node did not report is listed as unknown, and a cluster with an unknown is not healthy.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -25,6 +26,7 @@ RENEWAL_S: Final = 10.0
 
 # Sections of the runbook. Most are named after their alert.
 _DOWN: Final = "docs/runbook.md#statehousedown"
+_UNRESPONSIVE: Final = "docs/runbook.md#statehousenodeunresponsive"
 _NO_LEADER: Final = "docs/runbook.md#statehousenoleader"
 _QUORUM_AT_RISK: Final = "docs/runbook.md#statehousequorumatrisk"
 _TWO_VOTERS: Final = "docs/runbook.md#statehousetwovoters"
@@ -45,6 +47,8 @@ _CONNECTION_LIMIT: Final = "docs/runbook.md#statehouseconnectionlimit"
 _NODE_PROBLEMS: Final = "docs/runbook.md#node-problems"
 _NO_DATA: Final = "docs/runbook.md#nodes-say-initialize-or-restore"
 _DISAGREEMENT: Final = "docs/runbook.md#nodes-disagree"
+_SETTINGS_DIFFER: Final = "docs/runbook.md#settings-differ"
+_TWO_CLUSTERS: Final = "docs/runbook.md#the-url-lists-two-clusters"
 _NOT_REPORTED: Final = "docs/runbook.md#a-state-is-unknown"
 
 _REPLACE_MEMBER: Final = "Replace that member; if it is the only one, restore a backup"
@@ -128,6 +132,7 @@ def find_problems(survey: Survey, *, now_s: float) -> list[Problem]:
     problems += _link_problems(survey)
     problems += _nodes_not_added(survey)
     problems += _disagreements(survey)
+    problems += _differing_settings(survey)
     problems += _leadership_problems(survey)
     for leader in survey.leaders:
         problems += _quorum_problems(leader)
@@ -164,7 +169,7 @@ def state_of(node: NodeStatus) -> str:
         return "corrupt"
     if node.lifecycle != "serving":
         return node.lifecycle
-    if node.leader_name and node.problem:
+    if node.stalled_s or (node.leader_name and node.problem):
         return "not ready"
     return "disk full" if _is_disk_full(node) else "serving"
 
@@ -249,7 +254,10 @@ def _service_problems(name: str, node: NodeStatus, survey: Survey) -> Iterator[P
     elif node.stalled_s:
         yield not_serving(f"is not ready: {node.problem}", _STALLED)
     elif not node.leader_name:
-        yield not_serving("has no leader: check its log for unreachable peers", _NO_LEADER)
+        # If no node has a leader, that is the cluster's problem, and this one may be healthy.
+        if survey.leader_names:
+            reason = node.problem or "check its log for unreachable peers"
+            yield not_serving(f"has no leader: {reason}", _NO_LEADER)
     elif node.problem:
         yield not_serving(f"is not ready: {node.problem}", _LAG)
 
@@ -298,6 +306,7 @@ def _connection_problems(member: Member, survey: Survey) -> Iterator[Problem]:
     name, first = member.name, survey.first
     summary = f"{name} is unreachable"
     error = survey.unreachable.get(member.client_address)
+    runbook = _MEMBER_DOWN
     if error is not None and name == first.name:
         message = (
             f"{name} responds at {first.address}, not at its registered address: if it has moved, "
@@ -305,11 +314,13 @@ def _connection_problems(member: Member, survey: Survey) -> Iterator[Problem]:
         )
     elif error is not None:
         message = f"{summary}, so its state is unknown: {error}"
+        if not _is_isolated(member, survey):
+            runbook = _UNRESPONSIVE
     elif _is_isolated(member, survey):
         message = f"no other member is connected to {name}: check its log and its peer address"
     else:
         return
-    yield Problem("error", name, summary, message, _MEMBER_DOWN)
+    yield Problem("error", name, summary, message, runbook)
 
 
 def _is_isolated(member: Member, survey: Survey) -> bool:
@@ -412,7 +423,10 @@ def _leadership_problems(survey: Survey) -> Iterator[Problem]:
     if len(names) > 1:
         message = f"nodes disagree on the leader ({', '.join(names)}): try again in a few seconds"
     elif not names:
-        message = "the cluster has no leader, so writes fail: start the members that are down"
+        message = (
+            "the cluster has no leader, so writes fail: start the members that are down, and "
+            "restart those that hang"
+        )
     elif survey.nodes.get(names[0]) is None:
         message = f"the leader {names[0]} did not respond, so it is unknown whether writes succeed"
         yield Problem("unknown", names[0], "state of the leader unknown", message, _NOT_REPORTED)
@@ -472,6 +486,21 @@ def _disagreements(survey: Survey) -> Iterator[Problem]:
             yield Problem("error", "", f"{pair} differ", message, _DISAGREEMENT)
 
 
+def _differing_settings(survey: Survey) -> Iterator[Problem]:
+    """Yield a warning for each shared setting that differs among the members that report it."""
+    values: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for node in survey.serving:
+        if not _is_foreign(node, survey):
+            for setting, value in node.shared_settings.items():
+                values[setting][node.name] = value
+    for setting, by_member in values.items():
+        if len(set(by_member.values())) > 1:
+            summary = f"the members differ in {setting}"
+            listed = ", ".join(f"{name} has {value!r}" for name, value in by_member.items())
+            message = f"{summary}: {listed}. Make it equal, restarting one member at a time"
+            yield Problem("warning", "", summary, message, _SETTINGS_DIFFER)
+
+
 def _voters(node: NodeStatus) -> set[str]:
     return {member.node_uuid for member in node.members if member.voter}
 
@@ -479,7 +508,7 @@ def _voters(node: NodeStatus) -> set[str]:
 def _cluster_mismatch(first: NodeStatus, other: NodeStatus) -> Problem:
     message = (
         f"{other.name} at {other.address} belongs to cluster {other.cluster_id}, but {first.name} "
-        f"to {first.cluster_id}: clients may reach either (split brain). Decide which cluster to "
-        "keep, and stop the nodes of the other"
+        f"to {first.cluster_id}: clients may reach either. Correct the URL, so that it lists only "
+        "one cluster. Only if one has replaced the other, stop the nodes of the old one"
     )
-    return Problem("error", other.name, "split brain", message, _DISAGREEMENT)
+    return Problem("error", other.name, "two clusters", message, _TWO_CLUSTERS)

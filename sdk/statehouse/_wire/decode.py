@@ -238,7 +238,15 @@ def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeS
     # The defaults of protobuf would make what a node does not report look like good news.
     unreported = {name: None for name in _OPTIONAL_STATUS_FIELDS if not status.HasField(name)}
     role = _enum_name(status, "role")
-    return to_model(cluster.NodeStatus, status, address=address, role=role, **unreported)
+    settings = dict(sorted(status.shared_settings.items()))
+    return to_model(
+        cluster.NodeStatus,
+        status,
+        address=address,
+        role=role,
+        shared_settings=settings,
+        **unreported,
+    )
 
 
 def progress_of(progress: cluster_pb2.AddMemberResponse) -> cluster.AddProgress:

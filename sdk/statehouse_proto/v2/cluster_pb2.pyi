@@ -72,7 +72,9 @@ class Member(_message.Message):
     level: _builtins.int
     """The highest feature level that the member supports. 0 while it is disconnected."""
     lagging: _builtins.bool
-    """Reported by the leader only: whether this member takes too long to store committed entries."""
+    """Reported by the leader only: whether this member takes too long to store committed entries,
+    or is connected but has stopped answering.
+    """
     def __init__(
         self,
         *,
@@ -113,6 +115,26 @@ Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 @_typing.final
 class StatusResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SharedSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     NAME_FIELD_NUMBER: _builtins.int
     NODE_UUID_FIELD_NUMBER: _builtins.int
@@ -156,6 +178,7 @@ class StatusResponse(_message.Message):
     PURGE_DEADLINE_DAYS_FIELD_NUMBER: _builtins.int
     PURGE_OVERDUE_S_FIELD_NUMBER: _builtins.int
     BLOCKING_CURSORS_FIELD_NUMBER: _builtins.int
+    SHARED_SETTINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -164,7 +187,7 @@ class StatusResponse(_message.Message):
     """The node's lifecycle state, such as "starting", "serving" or "draining"."""
     term: _builtins.int
     leader_name: _builtins.str
-    """Empty if no leader is known."""
+    """Empty unless the node has heard from a leader lately."""
     leader_address: _builtins.str
     log_first_index: _builtins.int
     log_last_index: _builtins.int
@@ -225,6 +248,10 @@ class StatusResponse(_message.Message):
     def fast_path(self) -> Global___FastPath:
         """Unset if the node offers none."""
 
+    @_builtins.property
+    def shared_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Its values of the settings that must be equal on all members, by name."""
+
     def __init__(
         self,
         *,
@@ -270,10 +297,11 @@ class StatusResponse(_message.Message):
         purge_deadline_days: _builtins.int = ...,
         purge_overdue_s: _builtins.float | None = ...,
         blocking_cursors: _builtins.int | None = ...,
+        shared_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors", "_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_purge_overdue_s", b"_purge_overdue_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "blocking_cursors", b"blocking_cursors", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "history_confirmed_age_s", b"history_confirmed_age_s", "purge_overdue_s", b"purge_overdue_s", "retention_pass_age_s", b"retention_pass_age_s", "stalled_s", b"stalled_s", "write_rejection", b"write_rejection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors", "_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_purge_overdue_s", b"_purge_overdue_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "blocking_cursors", b"blocking_cursors", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_fault", b"certificate_fault", "certificate_fault_age_s", b"certificate_fault_age_s", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "near_connection_limit", b"near_connection_limit", "node_uuid", b"node_uuid", "problem", b"problem", "purge_deadline_days", b"purge_deadline_days", "purge_overdue_s", b"purge_overdue_s", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors", "_disk_free_bytes", b"_disk_free_bytes", "_disk_reserve_bytes", b"_disk_reserve_bytes", "_failed_verification", b"_failed_verification", "_history_confirmed_age_s", b"_history_confirmed_age_s", "_purge_overdue_s", b"_purge_overdue_s", "_retention_pass_age_s", b"_retention_pass_age_s", "_stalled_s", b"_stalled_s", "_write_rejection", b"_write_rejection", "applied_index", b"applied_index", "blocking_cursors", b"blocking_cursors", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_fault", b"certificate_fault", "certificate_fault_age_s", b"certificate_fault_age_s", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "failed_verification", b"failed_verification", "fast_path", b"fast_path", "git_sha", b"git_sha", "history_confirmed_age_s", b"history_confirmed_age_s", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "near_connection_limit", b"near_connection_limit", "node_uuid", b"node_uuid", "problem", b"problem", "purge_deadline_days", b"purge_deadline_days", "purge_overdue_s", b"purge_overdue_s", "restored_at", b"restored_at", "restored_from", b"restored_from", "retention_pass_age_s", b"retention_pass_age_s", "role", b"role", "shared_settings", b"shared_settings", "stalled_s", b"stalled_s", "term", b"term", "version", b"version", "write_rejection", b"write_rejection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__blocking_cursors: _TypeAlias = _typing.Literal["blocking_cursors"]  # noqa: Y015
     _WhichOneofArgType__blocking_cursors: _TypeAlias = _typing.Literal["_blocking_cursors", b"_blocking_cursors"]  # noqa: Y015

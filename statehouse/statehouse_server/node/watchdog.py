@@ -28,7 +28,7 @@ def health_problem(consensus: Consensus, store: StateStore) -> str:
     """
     stalled_s = consensus.stalled_s()
     if not stalled_s:
-        return "it has not caught up with the leader" if consensus.status().is_lagging else ""
+        return _problem_with_leader(consensus)
     problem = f"its Raft thread has been blocked for {stalled_s:.0f} s"
     if _computing_timer(store):
         return f"{problem}, applying a log entry that its log names"
@@ -37,9 +37,19 @@ def health_problem(consensus: Consensus, store: StateStore) -> str:
     return problem
 
 
+def _problem_with_leader(consensus: Consensus) -> str:
+    status = consensus.status()
+    if status.leader is None:
+        return ""  # Status and readiness report that by themselves, and it is no lag.
+    if status.is_leader_silent:
+        silent_s = consensus.leader_silent_s()
+        return f"it has not heard from the leader {status.leader.name} for {silent_s:.0f} s"
+    return "it has not caught up with the leader" if status.is_lagging else ""
+
+
 async def run(consensus: Consensus, store: StateStore, on_tick: Callable[[], None]) -> None:
-    """Log the start and the end of each stall, and call `on_tick` every second, until cancelled."""
-    was_stalled = False
+    """Log each stall and each silence of the leader, and call `on_tick` every second."""
+    was_stalled = was_leader_silent = False
     while True:
         await next_tick(_INTERVAL_S)
         on_tick()
@@ -49,6 +59,22 @@ async def run(consensus: Consensus, store: StateStore, on_tick: Callable[[], Non
         elif was_stalled and not stalled_s:
             _log.info("The Raft thread has resumed")
         was_stalled = bool(stalled_s)
+        if not stalled_s:  # A stalled node hears nobody, which is not the leader's fault.
+            was_leader_silent = _log_silence(consensus, was_silent=was_leader_silent)
+
+
+def _log_silence(consensus: Consensus, *, was_silent: bool) -> bool:
+    """Log that the leader has fallen silent or is back, and return whether it is silent."""
+    status = consensus.status()
+    if status.leader is None:
+        return False
+    if status.is_leader_silent and not was_silent:
+        _log.warning(
+            "The leader is silent, and no other has been elected", leader=status.leader.name
+        )
+    elif was_silent and not status.is_leader_silent:
+        _log.info("This node hears from a leader again", leader=status.leader.name)
+    return status.is_leader_silent
 
 
 def _log_stall(consensus: Consensus, store: StateStore, seconds: int) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from statehouse_platform.process import return_free_memory
@@ -34,7 +34,7 @@ _MEMORY_RETRIM_DELAY_S = 3.0
 class Api:
     """The services of one node. `now_us` is the clock for commit timestamps.
 
-    `fast_path` is the offer that its status carries.
+    Its status carries the offer `fast_path`, and `shared_settings`.
     """
 
     def __init__(
@@ -45,6 +45,7 @@ class Api:
         git_sha: str,
         now_us: NowUs,
         fast_path: cluster_pb2.FastPath | None = None,
+        shared_settings: Mapping[str, str] | None = None,
     ) -> None:
         self.backend = backend
         self.response_budget = budget
@@ -52,7 +53,7 @@ class Api:
         self.reads = Reads(backend, pacer, now_us)
         self._watchers = WatchHub(backend, pacer)
         replays = Replays(self.reads, self._watchers)
-        cluster = ClusterService(backend, pacer, version, git_sha, fast_path)
+        cluster = ClusterService(backend, pacer, version, git_sha, fast_path, shared_settings)
         self.state_methods = method_table.state_methods(StateService(self.reads), replays)
         self.methods = [
             *self.state_methods,

@@ -65,7 +65,7 @@ def test_cluster_without_a_leader_fails_the_status(status):
     all_nodes = {"leader_name": "", "role": "follower"}
     result = status(all_nodes=all_nodes)
     assert (result.code, "Leader: none" in result.out) == (1, True)
-    assert "n1 has no leader" in result.err
+    assert "the cluster has no leader" in result.err
     assert json.loads(status("json", all_nodes=all_nodes).out)["leaders"] == []
 
 

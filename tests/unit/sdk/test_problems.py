@@ -34,6 +34,7 @@ def expiring_in(**duration):
 # it fires, and those of the nearest state in which it does not.
 SHOWN_BY_STATUS = {
     "StatehouseDown": ("(up) == 0", [no_node_responds("timed out")], problems_of(n3=None)),
+    "StatehouseNodeUnresponsive": ("up == 0 and", problems_of(n3=None), problems_of()),
     "StatehouseNoLeader": (
         "(statehouse_has_leader) == 0",
         problems_of(all_nodes={"leader_name": "", "role": "follower"}),
@@ -219,3 +220,32 @@ def test_only_an_endpoint_that_can_be_added_gets_that_advice(number, fields, exp
     with_other = replace(survey(), others=[node_status(member(number), **fields)])
     problems = find_problems(with_other, now_s=0)
     assert [(each.severity, "cluster add" in each.message) for each in problems] == expected
+
+
+def test_a_node_without_a_leader_is_blamed_only_if_others_have_one():
+    silent = {"leader_name": "", "problem": "it has not heard from the leader n1 for 9 s"}
+    assert [problem.node for problem in problems_of(n1=None, n2=None, n3=silent)] == [
+        "n1",
+        "n2",
+        "",
+    ]
+    (problem,) = problems_of(n3=silent)
+    assert problem.message == f"n3 has no leader: {silent['problem']}"
+
+
+def test_a_voter_that_only_this_client_cannot_reach_still_counts():
+    assert [problem.summary for problem in problems_of(n3=None)] == ["n3 is unreachable"]
+
+
+def test_differing_settings_are_a_warning_with_each_value():
+    usual = {"client_auth": "both", "election_timeout_s": "1.0"}
+    odd = usual | {"election_timeout_s": "60.0"}
+    (problem,) = problems_of(all_nodes={"shared_settings": usual}, n3={"shared_settings": odd})
+    assert problem.severity == "warning"
+    assert "election_timeout_s: n1 has '1.0', n2 has '1.0', n3 has '60.0'" in problem.message
+
+
+@pytest.mark.parametrize("reported", [{}, {"client_auth": "both"}, {"of_a_later_release": "1"}])
+def test_a_setting_that_a_member_does_not_report_is_not_compared(reported):
+    usual = {"shared_settings": {"client_auth": "both", "election_timeout_s": "1.0"}}
+    assert problems_of(all_nodes=usual, n2={"shared_settings": reported}) == []

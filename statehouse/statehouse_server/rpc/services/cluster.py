@@ -1,7 +1,7 @@
 """Implements statehouse.v2.ClusterService: status and membership."""
 
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 
 from statehouse_proto.v2 import cluster_pb2
@@ -21,16 +21,19 @@ class ClusterService:
         version: str,
         git_sha: str,
         fast_path: cluster_pb2.FastPath | None = None,
+        shared_settings: Mapping[str, str] | None = None,
     ) -> None:
         self._backend = backend
         self._pacer = pacer
         self._version = version
         self._git_sha = git_sha
         self._fast_path = fast_path
+        self._shared_settings = shared_settings or {}
 
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
         response = cluster.status_to_wire(self._backend.status(), self._version, self._git_sha)
         response.problem = self._backend.health_problem()
+        response.shared_settings.update(self._shared_settings)
         if self._fast_path is not None:
             response.fast_path.CopyFrom(self._fast_path)
         return response
