@@ -102,6 +102,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
             exp_annotations: {summary: "n1 refuses its certificate files, and could not start again: statehousectl cluster status shows why.", runbook: "docs/runbook.md#statehousecertificaterefused"}
+  - name: one node's directory stays unwritable, and another's is repaired at once
+    interval: 15s
+    input_series:
+      - {series: 'statehouse_directory_unwritable{job="a",instance="n1"}', values: '0 1x20'}
+      - {series: 'statehouse_directory_unwritable{job="a",instance="n2"}', values: '0 1 1 0x18'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: StatehouseDirectoryUnwritable
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a, instance: n1}
+            exp_annotations: {summary: "n1 cannot write to its data directory, and may stop at any time: statehousectl cluster status shows the cure.", runbook: "docs/runbook.md#statehousedirectoryunwritable"}
   - name: one node stays at its connection limit, and another touches it
     interval: 15s
     input_series:

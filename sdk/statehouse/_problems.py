@@ -35,6 +35,7 @@ _LINK_DOWN: Final = "docs/runbook.md#statehouselinkdown"
 _LAG: Final = "docs/runbook.md#statehousereplicationlag"
 _STALLED: Final = "docs/runbook.md#statehousenodestalled"
 _DISK_FULL: Final = "docs/runbook.md#statehousediskfull"
+_UNWRITABLE: Final = "docs/runbook.md#statehousedirectoryunwritable"
 _NOT_CONFIRMED: Final = "docs/runbook.md#statehousehistorynotconfirmed"
 _CORRUPT: Final = "docs/runbook.md#statehousedatacorrupt"
 _EXPIRY_STOPPED: Final = "docs/runbook.md#statehouseexpirystopped"
@@ -192,6 +193,9 @@ def _is_disk_full(node: NodeStatus) -> bool:
 def _storage_problems(name: str, node: NodeStatus) -> Iterator[Problem]:
     if corruption := known_corruption(node):
         yield _corrupt_data(name, corruption)
+    if node.directory_fault:
+        message = f"{name} may stop at any time, because it {node.directory_fault}"
+        yield Problem("error", name, f"unwritable directory on {name}", message, _UNWRITABLE)
     if node.disk_reserve_bytes is not None and _is_disk_full(node):
         message = (
             f"the disk of {name} is full: {free_space_text(node)} are free, and its reserve is "
@@ -268,7 +272,9 @@ def may_be_renewing(node: NodeStatus) -> bool:
 
 
 def why_it_cannot_start(node: NodeStatus, now_s: float) -> str:
-    """Why a running node's certificate would keep it from starting again; "" if it would not."""
+    """Why a running node could not start again; "" if nothing is known to prevent that."""
+    if node.directory_fault:
+        return f"it {node.directory_fault}"
     if node.certificate_fault:
         return node.certificate_fault
     if node.certificate_expires_at and node.certificate_expires_at.timestamp() <= now_s:

@@ -124,6 +124,15 @@ def test_only_a_silent_leader_is_logged(seen):
     assert seen["majority"].logs["n3"].count("no other has been elected leader=n1") == 1
 
 
+def test_status_warns_of_a_member_that_would_delay_replacing_a_hung_leader(fresh_cluster):
+    cluster = fresh_cluster()
+    restart_with(cluster, cluster.node(3), "--election-timeout", "1")
+    eventually(lambda: observe(cluster, {}).problems == [])
+    restart_with(cluster, cluster.node(3), "--election-timeout", "30")
+    expected = ["the members differ in election_timeout_s"]
+    eventually(lambda: summaries(observe(cluster, {})) == expected)
+
+
 def input_series(metrics):
     """The series that Prometheus would store if each node answered like this for ten minutes."""
     for name, text in metrics.items():

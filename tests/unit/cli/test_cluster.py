@@ -236,6 +236,14 @@ def test_can_stop_refuses_only_the_node_that_could_not_start_again(ctl, n2_repor
     assert [ctl("cluster", "can-stop", name).code for name in ("n2", "n3")] == [1, 0]
 
 
+@pytest.mark.parametrize("command", [["status"], ["can-stop", "n2"], ["can-stop", "n3"]])
+def test_an_unwritable_directory_fails_with_its_cure(ctl, n2_reports, command):
+    fault = "cannot write to /data: run `chmod -R u+rwX /data`"
+    n2_reports({"directory_fault": fault})
+    result = ctl("cluster", *command)
+    assert (result.code, fault in result.err) == (1, True)
+
+
 def test_load_is_summed_busiest_first_and_names_a_missing_member(
     ctl, client, n2_reports, monkeypatch
 ):

@@ -85,6 +85,11 @@ SHOWN_BY_STATUS = {
         problems_of(n2={"disk_free_bytes": GIB - 1}),
         problems_of(n2={"disk_free_bytes": GIB}),
     ),
+    "StatehouseDirectoryUnwritable": (
+        "statehouse_directory_unwritable == 1",
+        problems_of(n2={"directory_fault": "cannot write to /data"}),
+        problems_of(),
+    ),
     "StatehouseHistoryNotConfirmed": (
         "statehouse_history_confirmed_age_seconds > 600\n",
         problems_of(n2={"history_confirmed_age_s": 601.0}),
