@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, ReplayEvent, StatehouseError
+from statehouse.models.events import ForkChange
 
 MESSAGE_INTERVAL_S: Final = 0.5
 """Minimum interval between messages."""
@@ -34,6 +35,10 @@ class Listener:
     def note(self, event: ReplayEvent) -> None:
         """Count an event for each agent that it wrote to."""
         self._commits.update({operation.agent_id for operation in event.operations})
+        for operation in event.operations:
+            if isinstance(operation.system_change, ForkChange):
+                # The parent has no new commit, but its page lists its forks.
+                self._commits[operation.system_change.parent_id] += 0
         self._changed.set()
 
     def wake(self) -> None:
@@ -60,10 +65,11 @@ class Listener:
         return True
 
     def take(self) -> dict[str, int]:
-        """Return the counts of the most active agents, and reset all counts."""
+        """Return the counts of the most active agents, with "*" for any others, and reset all."""
         commits, self._commits = self._commits, Counter()
         self._changed.clear()
-        return dict(commits.most_common(AGENTS_PER_MESSAGE_MAX))
+        others = {"*": 1} if len(commits) > AGENTS_PER_MESSAGE_MAX else {}
+        return dict(commits.most_common(AGENTS_PER_MESSAGE_MAX)) | others
 
 
 class ChangeFeed:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from statehouse.models import ExplainedCommit, Explanation
+from statehouse.models import ExplainedCommit, Explanation, Read
 
 DEPTH_MAX: Final = 2
 
@@ -17,6 +17,8 @@ class Cause:
     relation: str
     is_repeated: bool
     """Whether the commit was already expanded earlier in the list."""
+    agent: tuple[str, str] | None
+    """The namespace and id of an agent that it wrote to, unless the user may read none."""
 
 
 def list_causes(explanation: Explanation) -> list[Cause]:
@@ -24,20 +26,32 @@ def list_causes(explanation: Explanation) -> list[Cause]:
     entries: list[Cause] = []
     expanded: set[int] = set()
 
-    def add(commit: ExplainedCommit, depth: int, relation: str) -> None:
-        entries.append(Cause(commit, depth, relation, commit.commit_ts in expanded))
+    def add(
+        commit: ExplainedCommit, depth: int, relation: str, key: Read | Explanation | None
+    ) -> None:
+        target = key or next((item for item in commit.operations if item.agent_id), None)
+        agent = (target.namespace, target.agent_id) if target else None
+        entries.append(Cause(commit, depth, relation, commit.commit_ts in expanded, agent))
         if commit.commit_ts in expanded or depth == DEPTH_MAX:
             return
         expanded.add(commit.commit_ts)
         causes = {cause.commit_ts: ["caused by"] for cause in explanation.causes_of(commit)}
+        reads: dict[int, Read] = {}
         for read, writer in explanation.reads_of(commit):
             if writer is not None and writer.commit_ts != commit.commit_ts:
                 # A read without a version is one whose key the node has redacted.
-                target = f"{read.key} v{read.version}" if read.version else "a redacted key"
-                causes.setdefault(writer.commit_ts, []).append(f"read {target}")
+                name = f"{read.key} v{read.version}" if read.version else "a redacted key"
+                causes.setdefault(writer.commit_ts, []).append(f"read {name}")
+                if read.version:
+                    reads.setdefault(writer.commit_ts, read)
         for commit_ts, relations in causes.items():
-            add(explanation.commits[commit_ts], depth + 1, ", ".join(relations))
+            add(
+                explanation.commits[commit_ts],
+                depth + 1,
+                ", ".join(relations),
+                reads.get(commit_ts),
+            )
 
     if explanation.root is not None:
-        add(explanation.root, 0, "")
+        add(explanation.root, 0, "", explanation)
     return entries

@@ -22,6 +22,7 @@ from statehouse import (
 from statehouse._bridge import run_in_worker
 from statehouse._session.downloads import without_large_previews
 from statehouse.console import timeline
+from statehouse.console.readable_agents import MAX_CHARACTER, ReadableAgents
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
 from statehouse.conversations._threads.deleted import Deletion, find_deletion
@@ -36,8 +37,8 @@ from statehouse.models import (
     Lineage,
     Preview,
     Read,
-    RecentAgent,
     RecentAgents,
+    RecentRun,
     RecentRuns,
 )
 from statehouse.models.diff import COMPARED_BYTES_MAX
@@ -58,8 +59,6 @@ KEY_GROUPS_MAX: Final = 40
 RUNS_PER_PAGE: Final = 40
 AGENTS_PER_PAGE: Final = 100
 AGENTS_SEARCHED_MAX: Final = 1000
-MAX_CHARACTER: Final = "\U0010ffff"
-"""Appended to a prefix, this sorts after all keys with that prefix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +110,13 @@ class KeyGroup:
     records: list[StateResult]
     more: bool = False
     """Whether `records` is truncated."""
+
+
+class KeyPage(NamedTuple):
+    """Groups of keys. If there are further groups, they follow the key `next`."""
+
+    groups: list[KeyGroup]
+    next: str
 
 
 class NamespaceView:
@@ -185,9 +191,13 @@ class NamespaceView:
         newer = later_events[0].commit_ts if later_events else None
         return Selection(selected[0], older, newer, activity_until_at.events, total_activity.events)
 
-    async def inputs(self, event: ReplayEvent) -> list[Input]:
-        """Return the keys that a commit read, with the commits that had set them."""
-        return await asyncio.gather(*map(self.input, (event.reads or ())[:READS_SHOWN]))
+    async def inputs(self, event: ReplayEvent, limit: int | None = READS_SHOWN) -> list[Input]:
+        """Return the first keys that a commit read, with the commits that had set them."""
+        reads = (event.reads or ())[:limit]
+        inputs: list[Input] = []
+        for start in range(0, len(reads), READS_SHOWN):
+            inputs += await asyncio.gather(*map(self.input, reads[start : start + READS_SHOWN]))
+        return inputs
 
     async def input(self, read: Read) -> Input:
         """Return the commit that had set a key when it was read."""
@@ -210,17 +220,6 @@ class NamespaceView:
                         return Input(read, event, operation)
         return Input(read, None, None)
 
-    async def latest(self, prefix: str = "") -> list[ReplayEvent]:
-        """Return the last event of up to AGENTS_PER_PAGE readable agents, newest first.
-
-        This is the fallback for users without permission to read the whole namespace.
-        """
-        names = await self.client.list_agents(prefix=prefix, limit=AGENTS_PER_PAGE)
-        options = {"last": 1, "preview_bytes": 0}
-        per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
-        events = [event for events in per_agent for event in events]
-        return sorted(events, key=lambda event: -event.commit_ts)
-
     async def recent_agents(
         self, prefix: str, before: int | None, limit: int, delimiter: str = ""
     ) -> RecentAgents:
@@ -230,10 +229,7 @@ class NamespaceView:
                 prefix, delimiter=delimiter, before=before, limit=limit
             )
         except PermissionDeniedError:
-            events = await self.latest(prefix)
-        events = [event for event in events if before is None or event.commit_ts < before]
-        agents = tuple(RecentAgent(event.agent_id, event) for event in events[:limit])
-        return RecentAgents(agents, agents[-1].last.commit_ts if len(events) > limit else None)
+            return await ReadableAgents(self.client, self.head, before, limit).recent(prefix)
 
     async def recent_runs(self, prefix: str, before: int | None = None) -> RecentRuns:
         """Return a page of the runs with this prefix, newest first."""
@@ -241,11 +237,22 @@ class NamespaceView:
             prefix=prefix, before=before, limit=RUNS_PER_PAGE
         )
 
+    async def run(self, run_id: str) -> RecentRun | None:
+        """Return the summary of a run, if the user may read one of its first agents."""
+        before = None
+        while True:
+            page = await self.recent_runs(run_id, before)
+            found = next((run for run in page.runs if run.run_id == run_id), None)
+            if found or page.next is None:
+                return found
+            before = page.next
+
     async def first(self, agent_prefix: str = "", **options: Any) -> ReplayEvent | None:
         """Return the first event in the namespace that matches the replay options.
 
-        Without permission to read the whole namespace, only the first 1,000 agents with
-        `agent_prefix` are searched.
+        Raises:
+            PermissionDeniedError: The user may not read the whole namespace, and the event is not
+                in the first 1,000 agents with `agent_prefix`, though there may be more.
         """
         options = {"limit": 1, "preview_bytes": 0} | options
         try:
@@ -262,7 +269,10 @@ class NamespaceView:
             if events or len(names) < AGENTS_PER_PAGE:
                 return min(events, key=lambda event: event.commit_ts, default=None)
             after = names[-1]
-        return None
+        raise PermissionDeniedError(
+            f"you may not read all of namespace {self.namespace!r}, so only your first "
+            f"{AGENTS_SEARCHED_MAX:,} agents were searched. Open the commit from its agent's page"
+        )
 
     # -- Conversations --------------------------------------------------------------------------
 
@@ -405,22 +415,33 @@ class NamespaceView:
     async def key_groups(
         self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE
     ) -> list[KeyGroup]:
+        """Return the groups of `key_page`."""
+        return (await self.key_page(agent_id, at, after, limit)).groups
+
+    async def key_page(
+        self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE
+    ) -> KeyPage:
         """Return the agent's keys at a commit, grouped by prefix. Large groups are truncated."""
         groups: dict[str, KeyGroup] = {}
-        while len(groups) < KEY_GROUPS_MAX:
-            records = await self.keys(agent_id, at, after=after, limit=limit)
-            for record in records:
+        while True:
+            records = await self.keys(agent_id, at, after=after, limit=limit + 1)
+            for record in records[:limit]:
                 name = key_group_of(record.key)
                 groups.setdefault(name, KeyGroup(name, [])).records.append(record)
-            if len(records) < limit:
+            if len(records) <= limit:
+                after = ""
                 break
-            # The last group may be huge, so skip the rest of it.
-            name = key_group_of(records[-1].key)
-            groups[name] = KeyGroup(name, groups[name].records, more=True)
-            if not name:
+            after = records[limit - 1].key
+            name = key_group_of(after)
+            is_skipped = bool(name) and key_group_of(records[limit].key) == name
+            if is_skipped:  # The last group may be huge, so skip the rest of it.
+                groups[name] = KeyGroup(name, groups[name].records, more=True)
+                after = name + MAX_CHARACTER
+            if not name or len(groups) >= KEY_GROUPS_MAX:
+                if is_skipped and not await self.keys(agent_id, at, after=after, limit=1):
+                    after = ""
                 break
-            after = name + MAX_CHARACTER
-        return [groups[name] for name in sorted(groups)]
+        return KeyPage([groups[name] for name in sorted(groups)], after)
 
     async def keys(
         self, agent_id: str, at: int, prefix: str = "", after: str = "", limit: int = KEYS_PER_PAGE

@@ -2,6 +2,7 @@
 
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -71,14 +72,23 @@ class Timeline:
         """Whether the time labels need to show seconds."""
         return bool(self.end and self.end - self.time_labels[0][1] < timedelta(minutes=10))
 
-    def flags(self, markers: Sequence[tuple[str, str, int]]) -> list[Flag]:
-        """Group sorted (kind, name, commit_ts) markers into flags, dropping overlapping text."""
+    def flags(
+        self, markers: Sequence[tuple[str, str, int]], limit: int | None = None
+    ) -> list[Flag]:
+        """Group sorted (kind, name, commit_ts) markers into flags, dropping overlapping text.
+
+        With a limit, only that many flags of each kind are returned: the latest.
+        """
         groups: dict[tuple[str, int], Flag] = {}
         for kind, name, at in markers:
             column = self.column(at)
             groups.setdefault((kind, column), Flag(kind, [], at, "")).names.append(name)
         flags, next_free_column = [], {kind: -math.inf for kind, _ in groups}
+        remaining = Counter(kind for kind, _ in groups)
         for (kind, column), flag in groups.items():
+            remaining[kind] -= 1
+            if limit is not None and remaining[kind] >= limit:
+                continue
             other_count = len(flag.names) - 1
             text = f"{flag.names[0]} and {other_count} more" if other_count else flag.names[0]
             width = len(text) * CHARACTER_WIDTH_COLUMNS

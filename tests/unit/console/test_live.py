@@ -2,7 +2,7 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from statehouse.console.live import ChangeFeed, changes_since
+from statehouse.console.live import AGENTS_PER_MESSAGE_MAX, ChangeFeed, Listener, changes_since
 
 from statehouse import Operation, ReplayEvent, StatehouseError
 
@@ -88,3 +88,11 @@ def test_empty_message_signals_that_the_watch_has_started():
         return received[-1], [await anext(second) for _ in range(3)][-1]
 
     assert asyncio.run(listen()) == ("data: {}\n\n", "data: {}\n\n")
+
+
+def test_agents_beyond_the_limit_of_a_message_are_announced():
+    listener = Listener()
+    for count, has_others in ((AGENTS_PER_MESSAGE_MAX, False), (AGENTS_PER_MESSAGE_MAX + 1, True)):
+        operations = [Operation("k", 1, 1, agent_id=f"a{number}") for number in range(count)]
+        listener.note(ReplayEvent("t", 1, operations))
+        assert ("*" in listener.take()) == has_others

@@ -38,7 +38,7 @@ async def _address(context: RequestContext, query: str) -> str:
     if number_in(query) is not None:
         return context.link("threads", q=query)
     with suppress(InvalidRequestError, PermissionDeniedError):  # Not every text is a valid name.
-        if await view.first(run_id=query):
+        if await _is_run(view, query):
             return context.link("run", run=query)
         if await view.events(query, limit=1, preview_bytes=0):
             return context.link("agent", id=query)
@@ -47,10 +47,21 @@ async def _address(context: RequestContext, query: str) -> str:
     return context.link("agents", prefix=query)
 
 
+async def _is_run(view: NamespaceView, run_id: str) -> bool:
+    try:
+        return bool(await view.first(run_id=run_id))
+    except PermissionDeniedError:
+        return bool(await view.run(run_id))
+
+
 async def _commit_address(context: RequestContext, view: NamespaceView, at: int) -> str:
-    if 0 < at <= view.head and (event := await view.first(start_ts=at, end_ts=at)):
-        return context.link("agent", id=event.operations[0].agent_id, at=at)
-    raise NotFoundError(f"namespace {view.namespace!r} has no commit {at} that you may read")
+    """Commits are numbered across namespaces, and one may name another's as its cause."""
+    if 0 < at <= view.head:
+        readable = await view.client.list_namespaces()
+        for namespace in dict.fromkeys([view.namespace, *readable]):
+            if event := await view.of(namespace).first(start_ts=at, end_ts=at):
+                return context.link("agent", ns=namespace, id=event.operations[0].agent_id, at=at)
+    raise NotFoundError(f"there is no commit {at} that you may read")
 
 
 async def _condition(view: NamespaceView, query: str) -> str:

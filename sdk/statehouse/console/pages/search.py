@@ -25,17 +25,18 @@ async def show(context: RequestContext) -> Response:
         "prefix": context.text("prefix"),
         "at": (at or None) if number_in(at) is None else number_in(at),
     }
+    limit = context.number("limit") or HITS_SHOWN
     if query.strip():
-        hits = await client.search(agent_id, query, limit=HITS_SHOWN, **scope)
+        hits = await client.search(agent_id, query, limit=limit + 1, **scope)
         has_records = bool(hits or await client.list_keys(agent_id, limit=1, **scope))
     return context.page(
         "search.html",
-        HITS_SHOWN=HITS_SHOWN,
         agent_id=agent_id,
         at=at,
         has_records=has_records,
         hits=hits,
         labels=await view.labels(agent_id),
+        limit=limit,
         prefix=context.text("prefix"),
         query=query,
     )

@@ -1,0 +1,90 @@
+"""A user with few grants starts where there is something to read, and reaches all of it."""
+
+import re
+from contextlib import contextmanager
+
+import pytest
+from statehouse.models import Grant
+
+from tests.helpers.console import Browser, get, link_in, running_console
+from tests.helpers.secure_cluster import SecureCluster
+
+TICKETS = [f"ticket-{number:03}" for number in range(150)]
+CHATS = [f"chat-{number:03}" for number in range(120)]
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory):
+    with SecureCluster(tmp_path_factory.mktemp("limited"), nodes=1, clients="both") as cluster:
+        with cluster.client() as admin:
+            admin.auth.set_user("admin", ["admin"])
+            admin.put("payroll", "k", 1)
+            support = admin.with_options(namespace="support")
+            for name in ("ticket", "tickets-secret", *TICKETS):
+                support.put(name, "status", "open", run_id="import")
+            # More agents in one commit than fit on a page.
+            with support.begin_transaction() as tx:
+                for name in CHATS:
+                    tx.write(name, "status", "open")
+            support.put(TICKETS[0], "status", "closed")
+        yield cluster
+
+
+@contextmanager
+def console_of(secure, user, *patterns):
+    secure.create_user(user, *(Grant.on(pattern, "read") for pattern in patterns))
+    credentials = str(secure.directory / f"certs/{user}.toml")
+    with running_console(secure.nodes[0].client_address, credentials=credentials) as address:
+        yield Browser(address)
+
+
+def listed_agents(browser):
+    names, address = [], browser.get("/").headers["location"]
+    while address:
+        page = get(browser, address)
+        names += re.findall(r'<tr data-agent="([^"]*)"', page)
+        address = link_in(page, "Older")
+    return names
+
+
+def test_only_lists_move_to_the_readable_namespace(secure):
+    with console_of(secure, "cleo", "support/*") as browser:
+        for path in ("/", "/threads", "/inbox", "/memories", "/runs", "/agents"):
+            assert browser.get(path).headers["location"] == f"{path}?ns=support"
+        assert browser.get("/agents?prefix=t").headers["location"] == "/agents?prefix=t&ns=support"
+        # A link to an agent must not open its namesake.
+        refusal = browser.get("/agent?id=ticket")
+        assert (refusal.status, link_in(refusal.text, ">support<")) == (403, "/?ns=support")
+
+
+def test_a_user_who_may_read_an_empty_namespace_stays_in_it(secure):
+    credentials = str(secure.directory / "certs/admin.toml")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("STATEHOUSE_NAMESPACE", "unused")
+        with running_console(secure.nodes[0].client_address, credentials=credentials) as address:
+            page = get(Browser(address), "/")
+    assert "Nothing has been written yet" in page
+    assert link_in(page, ">support<") == "/?ns=support"
+
+
+@pytest.mark.parametrize(
+    ("user", "patterns", "expected"),
+    [
+        ("one-prefix", ["ticket-*"], TICKETS),
+        ("several", ["ticket-*", "chat-*", "ticket"], [*TICKETS, *CHATS, "ticket"]),
+        ("few", ["ticket-00*", "ticket-149"], [*TICKETS[:10], TICKETS[-1]]),
+    ],
+)
+def test_every_readable_agent_is_listed_once_and_newest_first(secure, user, patterns, expected):
+    with console_of(secure, user, *(f"support/{pattern}" for pattern in patterns)) as browser:
+        names = listed_agents(browser)
+    assert sorted(names) == sorted(expected)
+    tickets = [name for name in names if name in TICKETS]
+    assert tickets == [TICKETS[0], *sorted(tickets[1:], reverse=True)]
+
+
+def test_a_run_says_if_some_of_the_users_agents_were_not_searched(secure):
+    for user, pattern, is_partial in (("many", "ticket-*", True), ("ten", "ticket-00*", False)):
+        with console_of(secure, user, f"support/{pattern}") as browser:
+            page = get(browser, "/run?run=import&ns=support")
+        assert ("are missing here" in page, TICKETS[0] in page) == (is_partial, True)
