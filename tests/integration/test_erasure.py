@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from statehouse._calls import reads
 from statehouse.errors import MergeConflictError
 from statehouse.integrations.chat import Chat
 from statehouse.limits import PART_BYTES_MAX
@@ -57,14 +58,14 @@ def test_rollback_and_revert_do_not_resurrect_a_concurrently_erased_value(
         with client.begin_transaction() as tx:
             tx.delete(agent, "name")
         delete_ts = tx.commit_ts
-        read = client.get_many
+        read = reads.get_many
 
-        def read_then_erase(*arguments, **options):
-            records = read(*arguments, **options)
+        async def read_then_erase(*arguments):
+            records = await read(*arguments)
             other.erase("person", key="name", reason="she asked for it", timeout=0)
             return records
 
-        monkeypatch.setattr(client, "get_many", read_then_erase)
+        monkeypatch.setattr(reads, "get_many", read_then_erase)
         with pytest.raises(ConflictError):
             client.rollback(agent, at=fork_ts) if is_rollback else client.revert(agent, delete_ts)
         assert other.get(agent, "name") is None

@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pytest
+from statehouse._calls import undo
 
 from statehouse import ConflictError, InvalidRequestError, Statehouse, TooLargeError
 from tests.helpers.waiting import eventually
@@ -95,14 +96,14 @@ def test_rollback_restores_an_earlier_state(client, agent_id):
 def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatch):
     point = client.put(agent_id, "plan/1", "dig")
     client.put(agent_id, "plan/1", "run")
-    compare = client._diff_to_undo
+    compare = undo.plan_rollback
 
-    def diff_then_write(*arguments, **options):
-        result = compare(*arguments, **options)
+    async def diff_then_write(*arguments):
+        result = await compare(*arguments)
         client.put(agent_id, "plan/2", "hide")
         return result
 
-    monkeypatch.setattr(client, "_diff_to_undo", diff_then_write)
+    monkeypatch.setattr(undo, "plan_rollback", diff_then_write)
     with pytest.raises(ConflictError, match="plan/2"):
         client.rollback(agent_id, point)
     assert client.rollback(agent_id, point, prefix="plan/1") is not None
@@ -112,10 +113,11 @@ def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatc
 
 
 def test_restored_value_keeps_its_ttl(client, agent_id):
-    first = client.put(agent_id, "token", "abc", ttl=3)
+    first = client.put(agent_id, "token", "abc", ttl=5)
     revert_ts = client.revert(agent_id, client.put(agent_id, "token", "lost"))
     assert client.get_state(agent_id, "token", at=revert_ts).value == "abc"
-    eventually(lambda: client.get(agent_id, "token") is None)
+    assert client.tooling.get_ttls(agent_id, ["token"])["token"].seconds == 5
+    client.delete(agent_id, "token")
     rollback_ts = client.rollback(agent_id, first)
     assert client.get_state(agent_id, "token", at=rollback_ts).value == "abc"
     eventually(lambda: client.get(agent_id, "token") is None)
@@ -129,7 +131,7 @@ def test_rollback_larger_than_one_transaction_is_rejected_atomically(client, age
                 tx.write(agent_id, f"k{number:04}", number)
     with pytest.raises(TooLargeError):
         client.rollback(agent_id, before)
-    assert client.rollback(agent_id, before, prefix="k0") is not None
+    assert client.rollback(agent_id, before, prefix="k0", partial_names=True) is not None
     assert client.list_keys(agent_id, limit=2) == ["first", "k1000"]
 
 

@@ -181,6 +181,8 @@ class Scenario:
         earlier.trimmable |= {
             version: end for version, end in trimmable if end <= earlier.commit_ts
         }
+        if earlier.day < self.steps.model.day:
+            earlier.day, earlier.aged_through = self.steps.model.day, earlier.commit_ts
         self.steps.model = earlier
 
     def start(self, *, is_restored=False, repeats_erasures=False, is_next_day=True):
@@ -215,6 +217,8 @@ class Scenario:
                 is_expiry or (is_restored and is_reset) or (repeats_erasures and is_erasure),
                 f"unexpected {operation}",
             )
+        if is_next_day:
+            model.day, model.aged_through = model.day + 1, model.commit_ts
         steps.counts["expired"] += len(expiring_keys)
         if model.rules():
             steps.wait_for_retention()

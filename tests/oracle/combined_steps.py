@@ -174,7 +174,7 @@ class Steps:
 
     def adopt_copies(self, target, source, at):
         """Adopts a commit that copies values, with their ttls; returns the written values."""
-        operations = self.adopt(lambda key: self.model.has_ttl(source, key, at))
+        operations = self.adopt(lambda key: bool(self.model.version_with_ttl(source, key, at)))
         for copy in operations:
             if copy.kind and not system_records.is_system_record(target, copy.key):
                 original = self.model.attachment(source, copy.key, at)
@@ -436,15 +436,18 @@ class Steps:
         model, agent = self.model, agent or self.agent()
         at, prefix = self.point(agent), self.random.choice(PREFIXES)
         earlier, now = model.state(agent, prefix, at), model.state(agent, prefix)
-        expected = {
-            key: earlier.get(key)
+        restorable = model.restorable(agent, prefix, at)
+        different = [
+            key
             for key in earlier | now
             if earlier.get(key) != now.get(key)
             or model.attachment(agent, key, at) != model.attachment(agent, key)
-        }
+        ]
+        expected = {key: restorable.get(key) for key in different if key in restorable | now}
         required = [
             errors.InvalidRequestError for key in expected if model.is_erased(agent, key, at)
         ]
+        required += [errors.InvalidRequestError] * (prefix == "k/1" and "k/10" in expected)
         operation = "partial rollback" if prefix else "rollback"
         required += self.owner_errors(operation, expected, agent, agent, at)
         self.log("restore", agent, "at", at, repr(prefix))
@@ -466,8 +469,11 @@ class Steps:
         chosen = self.random.choice(writes[-15:] if self.chance(0.7) else writes)
         agent, commit_ts = chosen.name[1], chosen.commit_ts
         keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
+        after = model.state(agent, at=commit_ts)
+        keys = [k for k in keys if k in after or not model.has_expired(agent, k, commit_ts - 1)]
         current = [model.record(agent, key) for key in keys]
         required = [errors.ConflictError for record in current if record.commit_ts != commit_ts]
+        required += [errors.InvalidRequestError] * (not keys)
         if model.generation(agent).after > commit_ts:
             # A removal changes every key, whatever a fork of that name inherits later.
             required.append(errors.ConflictError)
@@ -477,7 +483,7 @@ class Steps:
         required += self.owner_errors("revert", keys, agent, agent, commit_ts - 1)
         allowed = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
         self.log("revert", agent, commit_ts)
-        client, before = self.client(agent), model.state(agent, at=commit_ts - 1)
+        client, before = self.client(agent), model.restorable(agent, "", commit_ts - 1)
         if self.attempt(lambda: client.revert(agent, commit_ts), required, allowed) is not REJECTED:
             written = self.adopt_copies(agent, agent, commit_ts - 1)
             self._check_copies("revert", written, {key: before.get(key) for key in keys})
@@ -560,6 +566,7 @@ class Steps:
             **scope, before=self.point(agent) if self.chance(0.25) else 0
         )
         options = {"before": erasure.before, "forks": self.chance(0.3), "everything": not scope}
+        options["partial_names"] = erasure.prefix == "k/1"
         options["remove"] = not (scope or erasure.before) and self.chance(0.4)
         client = self.client(agent)
         self.log("erase", agent, scope, options, "as the limited user" * (client is self.limited))

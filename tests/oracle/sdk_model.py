@@ -34,6 +34,8 @@ class SdkModel(Model):
         self.written = {}  # identity -> the value, even if it was erased since
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
+        self.day = 0
+        self.aged_through = 0  # a value with a ttl that ended by this commit has expired
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
         self.freeable = {}  # agent -> the last removal before which its keys may be freed
         self.idempotency_keys = {}  # (user, key) -> the write that used it
@@ -165,6 +167,32 @@ class SdkModel(Model):
         record = self.record(agent, key, at)
         is_own = record and record.commit_ts >= self.generation(agent, at).first_commit_ts
         return bool(is_own and record.kind and (agent, key, record.commit_ts) in self.with_ttl)
+
+    def version_with_ttl(self, agent, key, at):
+        """The version that gave this value a ttl, in the agent or an ancestor; None without."""
+        for version in reversed(self.generation(agent, at).versions):
+            if version.name[2] == key and version.commit_ts <= at:
+                if (version.name[1], key, version.commit_ts) in self.with_ttl:
+                    return version
+                if not version.is_attach:
+                    break
+        return None
+
+    def has_expired(self, agent, key, at):
+        """Whether this value had a ttl, and its writer lost it before today."""
+        written = key in self.state(agent, key, at) and self.version_with_ttl(agent, key, at)
+        return bool(written) and any(
+            version.name[:2] == written.name[:2]
+            and version.name[2] in (key, system_records.REMOVED)
+            and not version.is_attach
+            and written.commit_ts < version.commit_ts <= self.aged_through
+            for version in self.versions
+        )
+
+    def restorable(self, agent, prefix, at):
+        """The state at a point, without the values that have expired since."""
+        state = self.state(agent, prefix, at)
+        return {key: state[key] for key in state if not self.has_expired(agent, key, at)}
 
     # -- Retention
 

@@ -6,21 +6,25 @@ from __future__ import annotations
 from collections.abc import (
     Generator,
     Iterable,
+    Mapping,
 )
 from datetime import timedelta
-from typing import Unpack
+from typing import Any, Unpack
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import (
     reads,
     text_search,
+    undo,
 )
 from statehouse._calls.attachments import Attacher
 from statehouse._sync.group import Group
+from statehouse._sync.transaction import Transaction
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import requests
 from statehouse.models.attributes import AttributeHistory, Attributes, SortKey
+from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import (
     MetadataFields,
 )
@@ -64,6 +68,51 @@ class Tooling(Group):
         fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
         request = self._scope.request(state.GetManyRequest, options, with_ttl=True, **fields)
         return self._session.run(reads.get_ttls, request)
+
+    def plan_rollback(
+        self, agent_id: str, at: At, *, prefix: str = "", as_of: int | None = None
+    ) -> RollbackPlan:
+        """Find what `rollback` would write, without writing it.
+
+        Args:
+            agent_id: The agent.
+            at: The commit_ts, timezone-aware datetime or label to return to.
+            prefix: Only keys with this prefix.
+            as_of: The commit_ts of the state to undo. Defaults to now.
+
+        Returns:
+            The plan, for `apply_rollback`.
+
+        Raises:
+            InvalidRequestError: `prefix` ends within a name of a key to change.
+            TrimmedError: Retention has removed the data.
+        """
+        self._scope.check_unpinned()
+        agent = self._scope.namespace, agent_id
+        return self._session.run(undo.plan_rollback, agent, at, as_of, prefix, False)
+
+    def apply_rollback(self, plan: RollbackPlan, **metadata: Unpack[MetadataFields]) -> int | None:
+        """Write exactly the keys of a plan. Later writes to other keys stay.
+
+        Args:
+            plan: The result of `plan_rollback`.
+            **metadata: Stored with the commit; see `Statehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts, or None if the plan is empty.
+
+        Raises:
+            ConflictError: One of its keys was written after `plan.as_of`. If an integration allows
+                only a whole rollback, as of a thread, any key counts. Nothing was written.
+            ManagedKeyError: It would corrupt an integration's data.
+            OutcomeUnknownError: It may have committed. Repeating it is safe.
+        """
+        scope = self._scope
+        scope.write_claims()
+        return self._session.run(undo.roll_back, self._begin, scope.namespace, plan, metadata, True)
+
+    def _begin(self, metadata: Mapping[str, Any]) -> Transaction:
+        return Transaction(self._session, self._scope, None, requests.metadata(**metadata))
 
     def recent_keys(
         self,

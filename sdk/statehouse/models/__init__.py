@@ -17,7 +17,7 @@ from statehouse.models.auth import (
     UserChange,
 )
 from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus
-from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, json_diff
+from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, RollbackPlan, json_diff
 from statehouse.models.effects import Effect, EffectContext
 from statehouse.models.events import (
     AttributesChange,
@@ -134,6 +134,7 @@ __all__ = [
     "RevocationChange",
     "Role",
     "RoleChange",
+    "RollbackPlan",
     "RuleChange",
     "Scan",
     "SearchHit",

@@ -335,6 +335,32 @@ class KeyChange(Model):
 
 
 @dataclass(frozen=True, slots=True)
+class RollbackPlan:
+    """What a rollback would write.
+
+    Attributes:
+        agent_id: The agent.
+        at: The commit_ts to return to.
+        as_of: The commit_ts of the state that would be undone.
+        prefix: Only keys with this prefix were compared.
+        changes: The keys to write, each with its record at `at` (`before`) and at `as_of`.
+        expired: The keys whose value at `at` has expired. They are not restored, but deleted.
+    """
+
+    agent_id: str
+    at: int
+    as_of: int
+    prefix: str
+    changes: tuple[KeyChange, ...]
+    expired: frozenset[str]
+
+    @property
+    def keys(self) -> list[str]:
+        """The keys of `changes`, in bytewise order."""
+        return [change.key for change in self.changes]
+
+
+@dataclass(frozen=True, slots=True)
 class Diff(Model, Printable):
     """The differences between two states. It is truthy if there are any.
 

@@ -2216,6 +2216,7 @@ export interface components {
          * EraseRequest
          * @description Set exactly one of `key`, `prefix` and `everything`.
          *
+         *     A prefix that ends within a name, as `user-1` does in `user-10`, needs `partial_names`.
          *     `before` spares the values from that commit_ts on. `forks` erases in all descendants too, and
          *     `remove` removes the agent. `timeout` is how many seconds to wait for the nodes' disks.
          */
@@ -2225,6 +2226,8 @@ export interface components {
             key?: string;
             /** @default  */
             prefix?: string;
+            /** @default false */
+            partial_names?: boolean;
             /** @default false */
             everything?: boolean;
             /** @default 0 */

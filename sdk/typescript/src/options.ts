@@ -103,6 +103,8 @@ export interface MergeOptions extends WriteOptions {
 export interface EraseOptions extends WriteOptions {
   key?: string;
   prefix?: string;
+  /** Let `prefix` end within a name, so that `user-1` also matches `user-10`. */
+  partialNames?: boolean | undefined;
   everything?: boolean | undefined;
   /** Only values that were written before this commit. */
   before?: number;

@@ -144,6 +144,7 @@ async def merge(caller: Caller, request: MergeRequest) -> Merge:
 class EraseRequest(Write):
     """Set exactly one of `key`, `prefix` and `everything`.
 
+    A prefix that ends within a name, as `user-1` does in `user-10`, needs `partial_names`.
     `before` spares the values from that commit_ts on. `forks` erases in all descendants too, and
     `remove` removes the agent. `timeout` is how many seconds to wait for the nodes' disks.
     """
@@ -151,6 +152,7 @@ class EraseRequest(Write):
     agent_id: Name
     key: str = ""
     prefix: str = ""
+    partial_names: bool = False
     everything: bool = False
     before: Count = 0
     forks: bool = False
@@ -169,6 +171,7 @@ async def erase(caller: Caller, request: EraseRequest) -> ErasureStatus:
         request.agent_id,
         key=request.key,
         prefix=request.prefix,
+        partial_names=request.partial_names,
         everything=request.everything,
         before=request.before,
         forks=request.forks,

@@ -85,7 +85,7 @@ async def erase_values(
         **metadata: Stored with each commit, and never erased.
     """
     targets: list[dict[str, Any]] = [{"key": key} for key in keys]
-    targets += [{"prefix": prefix} for prefix in prefixes]
+    targets += [{"prefix": prefix, "partial_names": True} for prefix in prefixes]
     for target in targets:
         with suppress(AgentNotFoundError, NotFoundError):
             await client.erase(agent_id, **target, before=before, timeout=0, **metadata)

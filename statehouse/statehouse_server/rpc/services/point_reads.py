@@ -7,8 +7,10 @@ from statehouse_proto.v2 import common_pb2, state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.model import Record
+from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import point_resolution
+from statehouse_server.rpc.services.lifetimes import Lifetimes
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import truncate_record
 
@@ -78,7 +80,8 @@ def fill_get_many(
     response.served_at = view.commit_ts if at is None else at
     size_bytes = 0
     max_bytes = request.preview_bytes if request.HasField("preview_bytes") else None
-    ttls_us = _Ttls(view, request.namespace, request.agent_id, at) if request.with_ttl else None
+    wants_ttls = request.with_ttl or request.with_expiry
+    lifetimes = Lifetimes(view, request.namespace, request.agent_id, at) if wants_ttls else None
     for key in request.keys:
         record = view.get(request.namespace, request.agent_id, key, at)
         if record is not None and max_bytes is not None:
@@ -87,38 +90,19 @@ def fill_get_many(
         _check_bytes(size_bytes)
         record_message = response.records.add()
         state.fill_record(record_message, key, record)
-        if ttls_us is not None and record is not None:
-            record_message.ttl_us = ttls_us.of(record)
+        if lifetimes is not None and record is not None:
+            if request.with_expiry:
+                for _ in _fill_lifetime(record_message, lifetimes, record, now_us):
+                    yield size_bytes
+            else:
+                record_message.ttl_us = lifetimes.own_ttl_us(record)
         yield size_bytes
 
 
-class _Ttls:
-    """Looks up the TTL that an agent's values were written with. Inherited values have none."""
-
-    def __init__(self, view: StateView, namespace: str, agent_id: str, at: int | None) -> None:
-        self._view = view
-        self._agent = namespace, agent_id
-        self._removed_at = view.removed_at(namespace, agent_id, at)
-        self._by_commit: dict[int, dict[tuple[str, int], int]] = {}
-
-    def of(self, record: Record) -> int:
-        """The TTL in microseconds, or 0 for none."""
-        if record.commit_ts <= self._removed_at:
-            return 0  # Inherited, perhaps from an earlier generation with the same name.
-        ttls_us = self._by_commit.get(record.commit_ts)
-        if ttls_us is None:
-            ttls_us = self._by_commit[record.commit_ts] = self._ttls_in_commit(record.commit_ts)
-        return ttls_us.get((record.key, record.version), 0)
-
-    def _ttls_in_commit(self, commit_ts: int) -> dict[tuple[str, int], int]:
-        event = self._view.event(commit_ts)
-        if event is None or not event.body.actions:
-            return {}
-        return {
-            (row.key, row.version): action.ttl_us
-            for row, action in zip(event.rows, event.actions, strict=True)
-            if action is not None and (row.namespace, row.agent_id) == self._agent
-        }
+def _fill_lifetime(
+    message: state_pb2.Record, lifetimes: Lifetimes, record: Record, now_us: point_resolution.NowUs
+) -> Iterator[Pause]:
+    message.ttl_us, message.expired = yield from lifetimes.of(record, now_us())
 
 
 def _check_bytes(size_bytes: int) -> None:

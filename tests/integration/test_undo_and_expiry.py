@@ -1,0 +1,108 @@
+"""`rollback`, `revert` and `merge` revive no value that has expired, and drop no TTL."""
+
+from datetime import timedelta
+
+import pytest
+
+from statehouse import InvalidRequestError, Statehouse
+from tests.helpers.commits import assert_nothing_written
+from tests.helpers.waiting import eventually
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        yield client
+
+
+def let_a_ttl_pass(client, agent_id):
+    """Wait until the cluster has expired every earlier value with a TTL of one second."""
+    client.put(f"{agent_id}-timer", "timer", True, ttl=1)
+    eventually(lambda: client.get(f"{agent_id}-timer", "timer") is None)
+
+
+def test_a_rollback_restores_the_rest_and_no_expired_value(client, agent_id):
+    with client.begin_transaction() as tx:
+        for key in ("expired", "deleted", "replaced"):
+            tx.put(agent_id, key, "493817", ttl=1)
+        tx.put(agent_id, "session", "open", ttl=HOUR)
+        tx.put(agent_id, "plan", "good")
+    client.delete(agent_id, "deleted")
+    for key in ("replaced", "session", "plan"):
+        client.put(agent_id, key, "a mistake")
+    let_a_ttl_pass(client, agent_id)
+    client.rollback(agent_id, tx.commit_ts)
+    state = {record.key: record.value for record in client.scan_prefix(agent_id, "")}
+    assert state == {"plan": "good", "session": "open"}
+    assert client.tooling.get_ttls(agent_id, state) == {"session": HOUR}
+    assert client.rollback(agent_id, tx.commit_ts) is None
+
+
+def test_a_revert_of_an_expiry_says_why_it_writes_nothing(client, agent_id):
+    client.put(agent_id, "code", "493817", ttl=1)
+    eventually(lambda: client.get(agent_id, "code") is None)
+    expiry = client.get_state(agent_id, "code").commit_ts
+    with pytest.raises(InvalidRequestError, match=r"expired.*'code'.*nothing was written"):
+        client.revert(agent_id, expiry)
+    assert_nothing_written(client, after=expiry)
+
+
+def test_a_revert_still_undoes_a_write_over_an_expired_value(client, agent_id):
+    client.put(agent_id, "code", "493817", ttl=1)
+    mistake = client.put(agent_id, "code", None)
+    let_a_ttl_pass(client, agent_id)
+    client.revert(agent_id, mistake)
+    assert not client.get_state(agent_id, "code").exists
+
+
+def test_a_value_that_was_kept_alive_by_touches_is_restored(client, agent_id):
+    client.put(agent_id, "session", "open", ttl=4)
+    client.put(f"{agent_id}-timer", "timer", True, ttl=4)
+
+    def has_outlived_its_ttl():
+        assert client.touch(agent_id, "session") == ["session"]
+        return client.get(f"{agent_id}-timer", "timer") is None
+
+    eventually(has_outlived_its_ttl)
+    client.revert(agent_id, client.delete(agent_id, "session"))
+    assert client.get(agent_id, "session") == "open"
+
+
+def test_the_values_of_a_removed_agent_expire_too(client, agent_id):
+    client.put(agent_id, "code", "493817", ttl=1)
+    good = client.put(agent_id, "session", "open", ttl=HOUR)
+    client.remove_agent(agent_id)
+    let_a_ttl_pass(client, agent_id)
+    client.rollback(agent_id, good)
+    assert client.list_keys(agent_id) == ["session"]
+
+
+def test_a_merge_of_an_earlier_point_and_its_dry_run_leave_out_what_has_expired(client, agent_id):
+    draft = f"{agent_id}-draft"
+    client.put(agent_id, "plan", "good")
+    client.fork(agent_id, draft)
+    client.put(draft, "code", "493817", ttl=1)
+    drafted_at = client.put(draft, "session", "open", ttl=HOUR)
+    let_a_ttl_pass(client, agent_id)
+    for dry_run in (True, False):
+        merge = client.merge(draft, agent_id, source_at=drafted_at, dry_run=dry_run)
+        assert [written.key for written in merge.written] == ["session"]
+    assert client.tooling.get_ttls(agent_id, ["code", "session"]) == {"session": HOUR}
+
+
+def test_a_fork_is_a_snapshot_but_what_is_restored_in_it_expires(client, agent_id):
+    fork = f"{agent_id}-fork"
+    client.put(agent_id, "session", "open", ttl=HOUR)
+    point = client.put(agent_id, "code", "493817", ttl=1)
+    client.fork(agent_id, fork, at=point)
+    let_a_ttl_pass(client, agent_id)
+    assert client.get(fork, "code") == "493817"
+    client.tooling.attach(fork, [(client.get_state(fork, "session"), b"vector")])
+    with client.begin_transaction() as tx:
+        tx.put(fork, "session", "a mistake")
+        tx.put(fork, "code", "a mistake")
+    client.revert(fork, tx.commit_ts)
+    assert client.list_keys(fork) == ["session"]
+    assert client.tooling.get_ttls(fork, ["session"]) == {"session": HOUR}
