@@ -112,6 +112,64 @@ def chain(state, *nodes):
     return StateGraph(state).add_sequence(nodes).add_edge(START, nodes[0].__name__)
 
 
+# -- A bot that trims its messages
+
+
+def long_dinner(graph):
+    say(graph, ALLERGY, *(f"Question {turn}?" for turn in range(2, 7)))
+
+
+def test_the_last_call_that_was_given_the_words_and_the_first_that_was_not(
+    statehouse, saver, server, follow, capsys
+):
+    long_dinner(bot(saver, server.openai(), keep=3))
+    assert logged(server, "peanuts") == ["yes", "yes", "no", "no", "no", "no"]
+    answers = [step.commit_ts for step in steps_of(statehouse) if step.name == "node"]
+    followed = follow("peanuts")
+    assert given(followed) == logged(server, "peanuts")[1:]
+    assert [call["commit_ts"] for call in calls_in(followed)] == answers[1:]
+    shown = explain(capsys, "t", "--text", "peanuts")
+    assert f"given [node] commit={answers[1]} call 1;" in shown
+    assert f"not given [node] commit={answers[2]} calls 2 to 5" in shown
+
+
+@pytest.mark.parametrize("router_keeps", [1, 1000])
+def test_another_node_does_not_hide_when_the_answer_stopped_getting_them(
+    saver, server, follow, router_keeps
+):
+    def route(state):
+        scripted().invoke(state["messages"][-router_keeps:])
+
+    def answer(state):
+        return {"messages": [server.openai().invoke(state["messages"][-5:])]}
+
+    long_dinner(chain(MessagesState, route, answer).compile(checkpointer=saver))
+    assert logged(server, "peanuts") == ["yes"] * 3 + ["no"] * 3
+    calls = [call["given"] for call in calls_in(follow("peanuts")) if call["node"] == "answer"]
+    assert calls[-4:] == ["yes", "no", "no", "no"]
+
+
+def test_after_a_handoff_the_last_call_that_was_given_them_is_another_nodes(saver, follow):
+    def sales(state):
+        return {"messages": [scripted().invoke(state["messages"])]}
+
+    def kitchen(state):
+        return {"messages": [scripted().invoke(state["messages"][-1:])]}
+
+    builder = StateGraph(MessagesState).add_node(sales).add_node(kitchen)
+    builder.add_conditional_edges(
+        START, lambda state: "sales" if len(state["messages"]) < 5 else "kitchen"
+    )
+    long_dinner(builder.compile(checkpointer=saver))
+    assert verdicts(follow("peanuts")) == [("sales", "yes", False), *[("kitchen", "no", None)] * 4]
+
+
+def test_words_that_no_call_was_given_are_followed_from_their_source(saver, follow):
+    long_dinner(graph_of(lambda _: {"messages": [scripted().invoke("Hi")]}, checkpointer=saver))
+    assert given(follow("peanuts")) == ["no"] * 6
+    assert given(follow("Zanzibar")) == ["no"], "without a source, only the last turn"
+
+
 # -- A summarizing node
 
 
@@ -150,13 +208,18 @@ def test_a_summary_lost_the_words_many_turns_ago(statehouse, saver, server, foll
 
     followed = follow("Allergic to PEANUTS")
     assert logged(server, "peanuts") == ["no"]
-    assert verdicts(followed) == [("summarize", "yes", False), ("answer", "no", None)]
-    assert calls_in(followed)[0]["reply_had_words"] is False
+    assert verdicts(followed)[:3] == [
+        ("answer", "yes", False),
+        ("summarize", "yes", False),
+        ("answer", "no", None),
+    ]
+    assert set(given(followed)[3:]) == {"no"}
+    assert calls_in(followed)[1]["reply_had_words"] is False
     assert changes(followed) == [
         ("first seen", "input", "user message"),
         ("removed", "summarize", "user message"),
     ]
-    assert followed["findings"][2]["commit_ts"] <= at
+    assert followed["findings"][3]["commit_ts"] <= at
     shown = explain(capsys, "t", "--text", "peanuts")
     assert f"user message: {ALLERGY}" in shown
     assert "not given [answer]" in shown
@@ -452,7 +515,7 @@ def test_a_memory_was_overwritten_between_two_reads(statehouse, saver, follow, c
         ("first seen", "answer", "memory diet/ada v1"),
         ("overwritten", "answer", "memory diet/ada v1"),
     ]
-    assert given(followed) == ["no"]
+    assert given(followed) == ["yes", "no", "no"]
     shown = explain(capsys, "t", "--text", "peanuts")
     assert "dropped by v2" in shown
     assert "a later version of this memory, which did not have them" in shown
@@ -512,7 +575,7 @@ def test_a_fork_has_the_calls_of_its_parent(statehouse, saver, follow):
     say(bot(saver, keep=3), *DINNER, thread="parent")
     statehouse.fork("parent", "t")
     followed = follow("peanuts")
-    assert (changes(followed)[0][0], given(followed)) == ("first seen", ["no"])
+    assert (changes(followed)[0][0], given(followed)) == ("first seen", ["yes", "no"])
     assert "trimmed" not in " ".join(followed["notices"])
 
 
@@ -535,7 +598,7 @@ def test_a_number_in_the_settings_was_not_given_but_a_schema_was(saver, follow):
     schema = {"type": "object", "description": "Name a dessert."}
     model = scripted().bind(max_tokens=2500, response_schema=schema)
     say(bot(saver, model, keep=1), "My budget is 2500.", "What do you suggest?")
-    assert given(follow("2500")) == ["no"]
+    assert given(follow("2500")) == ["yes", "no"]
     assert given(follow("dessert")) == ["yes"]
 
 
@@ -587,7 +650,7 @@ def test_a_regenerated_answer_has_only_its_own_calls(saver, follow):
     forgetful = bot(saver, keep=1)
     before = next(state for state in forgetful.get_state_history(config_of()) if state.next)
     forgetful.invoke(None, before.config)
-    assert given(follow("peanuts")) == ["no"]
+    assert given(follow("peanuts")) == ["yes", "no"], "the second turn, and the new third one"
 
 
 def test_a_persons_answer_is_not_attributed_to_a_call(saver, capsys):
@@ -959,13 +1022,13 @@ def test_a_trimmed_thread_gives_what_remains(follow, monkeypatch, capsys):
         monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
         monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
         followed = follow("peanuts")
-        at = str(calls_in(followed)[0]["commit_ts"])
+        at = str(calls_in(followed)[-1]["commit_ts"])
         request = explain(capsys, "t", "--at", at, "--request")
         deleted = explain(capsys, "gone", code=1)
     assert [(kind, place) for kind, _, place in changes(followed)] == [
         ("first seen", "user message")
     ]
-    assert given(followed) == ["no"]
+    assert given(followed) == ["yes", "no"]
     assert "older history was trimmed" in " ".join(followed["notices"])
     assert "call 1 of 1: node" in request
     assert request.endswith("[user] Which dessert? [reply] You said Which dessert?")

@@ -99,9 +99,10 @@ def test_words_that_only_a_reply_had_have_come_up(server, run, follow):
 def test_words_that_only_an_earlier_turns_reply_had_are_not_called_absent(server, run, follow):
     server.script = [f"It is quiet.\n{FACT}"]
     run(first_line(server.openai()), notes="Is it good?")
-    assert "earlier turns" not in follow("Zanzibar")
     run(first_line(server.openai()), notes="Is it cheap?")
-    assert "The model calls of earlier turns were not searched" in follow()
+    shown = follow()
+    assert f"call 1; {CODE_LOST_THEM}" in shown
+    assert "A model wrote these words, but no step was found that stored them" in shown
 
 
 @pytest.mark.parametrize("second_call", ["rewrites", "judges"])

@@ -6,9 +6,10 @@ do without it.
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from statehouse._values.formatting import counted
@@ -63,9 +64,6 @@ _ONLY_IN_REQUESTS: Final = (
 _ONLY_IN_REPLIES: Final = (
     "A model wrote these words, but no step was found that stored them in the thread."
 )
-_EARLIER_CALLS: Final = (
-    "The model calls of earlier turns were not searched. To search those, pick an earlier answer."
-)
 _NOT_REMOVED: Final = "No step was found that removed them from the state."
 _NO_CALLS: Final = "This run has no recorded model call."
 _NOT_RECORDING: Final = f"{_NO_CALLS} To record them, pass record_requests=True to Python's saver."
@@ -92,7 +90,8 @@ async def follow_words(
     """Follow words through a LangGraph thread, up to a point.
 
     The calls are those from the input that led to the last answer, or to the step `step_id`, and
-    those of any earlier step that lost the words.
+    those of any earlier step that lost the words. If a node of that turn was not given the words,
+    they also go back to the last call that was.
 
     Raises:
         InvalidRequestError: The text has no words or too many, or the thread is not LangGraph's.
@@ -105,19 +104,22 @@ async def follow_words(
     state = StateFollower(thread, matcher)
     await state.prepare()
     calls = _CallFollower(thread, matcher, state)
-    findings: list[Finding] = []
+    by_step: list[_StepFindings] = []
     for position, step in enumerate(thread.steps):
         progress(f"searching step {position + 1:,} of {len(thread.steps):,}")
-        findings += await state.reads_of(step)
-        changes = await state.changes_of(step)
+        found = _StepFindings(step, await state.reads_of(step), await state.changes_of(step))
         if position >= thread.turn_start:
-            findings += await calls.calls_of(step)
-        elif any(change.kind in LOSSES for change in changes) and not matcher.in_step(step):
+            found.calls = await calls.calls_of(step)
+        elif any(item.kind in LOSSES for item in found.changes) and not matcher.in_step(step):
             # A step that took the words out and wrote them again, as in a summary, lost nothing.
-            findings += await calls.calls_of_earlier(step)
-        findings += changes
+            found.calls = await calls.calls_of_earlier(step)
         if step is thread.end:
-            findings.append(Finding(thread.end_kind, step, node_of(step), _start_of_result(step)))
+            end = Finding(thread.end_kind, step, node_of(step), _start_of_result(step))
+            found.changes.append(end)
+        by_step.append(found)
+    progress("searching the calls of earlier turns")
+    await _add_earlier_calls(by_step[: thread.turn_start], by_step[thread.turn_start :], calls)
+    findings = _numbered([finding for found in by_step for finding in found.all])
     if not any(finding.kind == "first seen" for finding in findings):
         progress("searching earlier versions of the memories")
         losses = await state.earlier_versions.losses_before(state.readings.values())
@@ -135,8 +137,79 @@ async def follow_words(
     return FollowedWords(text, marked, (*notices, _REWORDING))
 
 
+@dataclass(slots=True)
+class _StepFindings:
+    """What one step did with the words. `calls` is empty unless they are to be listed."""
+
+    step: Step
+    reads: list[Finding]
+    changes: list[Finding]
+    calls: list[Finding] = field(default_factory=list)
+
+    @property
+    def all(self) -> list[Finding]:
+        return [*self.reads, *self.calls, *self.changes]
+
+
+async def _add_earlier_calls(
+    earlier: Sequence[_StepFindings], turn: Sequence[_StepFindings], follower: _CallFollower
+) -> None:
+    """List the calls since the nodes that lack the words in the last turn were last given them.
+
+    Trimming the messages for a model leaves no trace in the state, so only the calls show when it
+    began. Each node counts by itself: a summarizer may still get what the answering model does not.
+    """
+    turn_calls = [call for found in turn for call in found.calls]
+    informed = _nodes_given(turn_calls)
+    lacking = {call.node for call in turn_calls if call.given == "no"} - informed
+    searched: list[tuple[_StepFindings, list[Finding]]] = []
+    unexplained, has_reached_source = set(lacking), False
+    for found in reversed(earlier):
+        if not unexplained or has_reached_source:
+            break
+        calls = found.calls or await follower.calls_of_earlier(found.step)
+        searched.append((found, calls))
+        unexplained -= _nodes_given(calls)
+        has_reached_source = any(finding.kind == "first seen" for finding in found.all)
+    count = _steps_to_last_given([_nodes_given(calls) for _, calls in searched], lacking)
+    if not count and not informed:
+        # After a handoff, the last call that had them is another node's. If there is none, the
+        # first that was not given them follows their source.
+        had_words = [any(call.call_had_words for call in calls) for _, calls in searched]
+        if any(had_words):
+            count = had_words.index(True) + 1
+        elif has_reached_source:
+            count = len(searched)
+    for found, calls in searched[:count]:
+        found.calls = calls
+
+
+def _steps_to_last_given(given: Sequence[set[str]], nodes: set[str]) -> int:
+    """Return how many steps back include the last given call of each node that has one.
+
+    `given` has the nodes that were given the words in each step, the latest step first.
+    """
+    distances: dict[str, int] = {}
+    for distance, given_nodes in enumerate(given, 1):
+        for node in given_nodes & nodes:
+            distances.setdefault(node, distance)
+    return max(distances.values(), default=0)
+
+
+def _nodes_given(calls: Sequence[Finding]) -> set[str]:
+    return {call.node for call in calls if call.given == "yes"}
+
+
+def _numbered(findings: Sequence[Finding]) -> list[Finding]:
+    numbers = itertools.count(1)
+    return [
+        replace(finding, number=next(numbers)) if finding.kind == "call" else finding
+        for finding in findings
+    ]
+
+
 class _CallFollower:
-    """Searches the requests and replies of steps, which it must be given in order.
+    """Searches the requests and replies of steps. `calls_of` must be given them in order.
 
     Attributes:
         recorded_steps: The steps so far that have recorded calls.
@@ -150,11 +223,10 @@ class _CallFollower:
         self._commits = thread.commits
         self._matcher = matcher
         self._state = state
-        self._count = 0
 
     async def calls_of(self, step: Step) -> list[Finding]:
         """Return a finding for each call that a step made, or seems to have made."""
-        if step.status == "pending" or step.name in (INPUT, FORK, EARLIER):
+        if not _may_have_calls(step):
             return []
         record = await self._records.of(step)
         findings = [self._search(step, call) for call in record.calls]
@@ -165,12 +237,16 @@ class _CallFollower:
         # A trimmed commit does not show whether it had a record.
         had_record = record.problem and step.commit_ts in self._commits
         if not record.calls and (had_record or self._has_new_answer(step)):
-            findings.append(self._new_call(step, node_of(step)))
+            findings.append(Finding("call", step, node_of(step), given="not recorded"))
         return await self._with_result(step, findings)
 
     async def calls_of_earlier(self, step: Step) -> list[Finding]:
         """Return a finding for each recorded call of a step of an earlier turn."""
+        if not _may_have_calls(step):
+            return []
         record = await self._records.of(step)
+        if record.problem and not record.calls:
+            self.problems[f"the record cannot be read: {record.problem}"] += 1
         return await self._with_result(step, [self._search(step, call) for call in record.calls])
 
     async def _with_result(self, step: Step, calls: list[Finding]) -> list[Finding]:
@@ -178,24 +254,20 @@ class _CallFollower:
         if not any(call.call_had_words for call in calls):
             return calls
         had_words, result = await self._in_result(step)
-        last_given = max((call.number for call in calls if call.given == "yes"), default=0)
+        last_given = max((at for at, call in enumerate(calls) if call.given == "yes"), default=0)
         findings = []
-        for call in calls:
+        for index, call in enumerate(calls):
             with_result = replace(
                 call,
                 result_had_words=had_words,
                 result=result,
-                is_given_later=call.number < last_given,
+                is_given_later=index < last_given,
             )
             findings.append(with_result if call.call_had_words else call)
         return findings
 
-    def _new_call(self, step: Step, node: str) -> Finding:
-        self._count += 1
-        return Finding("call", step, node, number=self._count, given="not recorded")
-
     def _search(self, step: Step, call: RecordedCall) -> Finding:
-        finding = self._new_call(step, call.node)
+        finding = Finding("call", step, call.node, given="not recorded")
         try:
             passage = self._matcher.in_request(call)
         except LostValueError as error:
@@ -247,6 +319,10 @@ class _CallFollower:
         if passage is None and unreadable_parts(step):
             return None, None
         return passage is not None, passage
+
+
+def _may_have_calls(step: Step) -> bool:
+    return step.status != "pending" and step.name not in (INPUT, FORK, EARLIER)
 
 
 def _with_early_calls_marked(findings: list[Finding], steps: Sequence[Step]) -> tuple[Finding, ...]:
@@ -312,8 +388,6 @@ def _notices_of_absence(thread: ThreadSteps, findings: Sequence[Finding]) -> Ite
             yield _ONLY_IN_REPLIES
         else:
             yield _NOT_SEEN
-            if thread.turn_start > 0 and any(finding.given == "no" for finding in findings):
-                yield _EARLIER_CALLS
     elif kinds.isdisjoint(LOSSES):
         yield _NOT_REMOVED
     if thread.end is not None and thread.end.name == UPDATE and thread.end_kind == "answer":
