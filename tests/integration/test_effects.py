@@ -268,7 +268,7 @@ def test_claim_holder_runs_effects_through_its_claim(client, agent_id):
 
 def interrupt(client, agent_id):
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: Bank().charge(error=TimeoutError()))
+        client.effect(agent_id, "r", "charge", partial(Bank().charge, error=TimeoutError()), ttl=1)
 
 
 def reuse_for_fork(client, agent_id, start):
@@ -452,12 +452,12 @@ def test_attempts_share_the_idempotency_key_and_get_increasing_tokens(client, ag
         raise TimeoutError
 
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", time_out)
+        client.effect(agent_id, "r", "charge", time_out, ttl=1)
     client.fork(agent_id, f"{agent_id}-fork")
     client.effect(f"{agent_id}-fork", "r", "charge", contexts.append, on_unknown="retry")
     client.effect(agent_id, "r", "charge", contexts.append, on_unknown=contexts.append)
     assert len({context.idempotency_key for context in contexts}) == 1
-    assert contexts[0].token < contexts[1].token < contexts[2].token == contexts[3].token
+    assert contexts[0].token < contexts[1].token < contexts[2].token == contexts[-1].token
     client.effect(agent_id, "r", "charge", contexts.append, key="other")
     assert contexts[-1].idempotency_key != contexts[0].idempotency_key
     assert client.effect(agent_id, "r", "default", lambda order=7: order) == 7
@@ -471,7 +471,7 @@ def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, a
 
     def pause_and_send(context):
         client.leases.revoke(agent_id, "effects/r/send")
-        client.effect(agent_id, "r", "send", send, on_unknown=lambda: None)
+        client.effect(agent_id, "r", "send", send, on_unknown=lambda: None, ttl=1)
         return send(context)
 
     with pytest.raises(EffectUnknownError, match="taken over"):
@@ -509,7 +509,8 @@ def test_outcome_that_arrives_just_before_a_retry_is_returned(client, agent_id):
     (effect,) = client.effects.list_unknown(agent_id)
 
     def find_nothing():
-        client.effects.resolve(agent_id, effect, result="late")
+        with suppress(EffectUnknownError):  # It may be asked twice.
+            client.effects.resolve(agent_id, effect, result="late")
 
     assert client.effect(agent_id, "r", "charge", bank.charge, on_unknown=find_nothing) == "late"
     assert bank.charges == []
@@ -528,7 +529,8 @@ def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
     interrupt(client, agent_id)
 
     def pause():
-        client.leases.revoke(agent_id, "effects/r/charge")
+        if client.leases.list(agent_id):  # It may be asked twice.
+            client.leases.revoke(agent_id, "effects/r/charge")
 
     with pytest.raises(LeaseLostError):
         client.effect(agent_id, "r", "charge", bank.charge, on_unknown=pause)

@@ -3,7 +3,7 @@
 An attempt records its intent, runs the action and records the outcome, all under the effect's
 lease. The first attempt acquires the lease in the commit of its intent, and the commit of an
 outcome releases it. If the call is abandoned, its clean-up withdraws a start whose action was never
-called, or records the outcome, and only then releases the lease.
+called, or records the outcome or the interruption, and only then releases the lease.
 
 The record is an ordinary key, so a rollback, a merge, an erasure or the removal of the agent can
 replace it. None of these undoes the action, so the outcome is taken from the key's history rather
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -27,10 +27,11 @@ from statehouse import limits
 from statehouse._async.group import AsyncGroup
 from statehouse._async.leases import AsyncLease, AsyncLeases
 from statehouse._async.transaction import AsyncTransaction
-from statehouse._calls import history, leases, reads, replay
+from statehouse._calls import history, interruptions, leases, reads, replay
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import AsyncSession
 from statehouse._values import callbacks, codec, converter
+from statehouse._values.http_errors import without_url_secrets
 from statehouse._wire import commits, requests
 from statehouse.errors import (
     ConflictError,
@@ -39,6 +40,7 @@ from statehouse.errors import (
     EffectResultError,
     EffectUnknownError,
     InvalidRequestError,
+    LeaseHeldError,
     LeaseLostError,
     StatehouseError,
     TypeMismatchError,
@@ -55,7 +57,6 @@ from statehouse.models.effects import (
 )
 from statehouse.models.events import LeaseChange, Metadata
 from statehouse.models.history import Lineage
-from statehouse.models.leases import HeldLease
 from statehouse.models.state import StateResult
 
 _log = logging.getLogger("statehouse")
@@ -407,25 +408,59 @@ class EffectStore:
             effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
             context = EffectContext(key, lease.token)
             if callable(on_unknown):
-                found = await self._session.outcome_of(context.call(on_unknown))
-                if callbacks.checked_result(found, "on_unknown") is not None:
+                found = await self._look_up(recorded, context._bind(on_unknown), lease.ttl)
+                if found is not None:
                     done = _completed_record(effect, found)
-                    return await self._commit(self._transaction(done, read_at), done), found
+                    return await self._commit_unless_ended(
+                        self._transaction(done, read_at), done, found
+                    )
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         start = self._transaction(effect, read_at)
         if recorded is None or is_own_intent:
             attempt.starts.append(start)
+        start.require(lease)
+        intent, result = await self._commit_unless_ended(start, effect, None)
+        if intent.has_ended:
+            return intent, result
+        return await self._perform(intent, action, failures, attempt)
+
+    async def _look_up(self, recorded: Effect, lookup: Callable[[], Any], ttl_s: float) -> Any:
+        """Return what the lookup finds. None counts only once the last attempt's time is up."""
+
+        async def ask() -> Any:
+            return callbacks.checked_result(await self._session.outcome_of(lookup()), "on_unknown")
+
+        if recorded.state == LOST:
+            return await ask()  # It never runs again.
+        # Measured first: a slow lookup may answer after that time with what it saw before.
+        remaining_s = await self._session.run(
+            interruptions.remaining_s, self._namespace, self._agent_id, recorded, ttl_s
+        )
+        ends_at_s = time.monotonic() + remaining_s
+        found = await ask()
+        if found is not None or not remaining_s:
+            return found
+        wait_s = max(ends_at_s - time.monotonic(), 0)
+        await self._session.pause(min(wait_s, self._session.timeout_s))
+        found = await ask()
+        if found is None and wait_s > self._session.timeout_s:
+            raise _still_running_error(recorded, wait_s - self._session.timeout_s)
+        return found
+
+    async def _commit_unless_ended(
+        self, tx: AsyncTransaction, effect: Effect, result: Any
+    ) -> tuple[Effect, Any]:
+        """Commit a new state and return it with `result`, or return an outcome that came first."""
         try:
-            intent = await self._commit(start, effect, lease)
+            return await self._commit(tx, effect), result
         except EffectUnknownError:
-            # A worker that lost the lease may just have recorded its outcome.
+            # A person, or a worker that lost the lease, may just have recorded the outcome.
             recorded, _ = await self.find(effect)
             if recorded is None or not recorded.has_ended:
                 raise
             _check_arguments(recorded, effect)
             return recorded, recorded.result
-        return await self._perform(intent, action, failures, attempt)
 
     async def _perform(
         self,
@@ -446,17 +481,28 @@ class EffectStore:
             failed = replace(intent, state=FAILED, error=_error_text(error))
             attempt.record_outcome = partial(self._finish, failed, attempt)
             raise _failed_error(await _end(attempt, attempt.record_outcome)) from error
-        except Exception as error:
+        except BaseException as error:
             # The outcome stays unknown. The write requires the lease, so that it cannot disturb a
             # worker that has taken over. If it fails, the caller still needs the action's error.
             unknown = replace(intent, error=_error_text(error))
-            attempt.record_outcome = partial(self._write_and_release, unknown, attempt)
-            if not self._session.is_caller_cancelled():  # Otherwise the clean-up records it.
+            attempt.record_outcome = partial(self._record_interruption, unknown, attempt)
+            is_abandoned = not isinstance(error, Exception) or self._session.is_caller_cancelled()
+            if not is_abandoned:  # Otherwise the clean-up records it.
                 with suppress(StatehouseError):
                     await _end(attempt, attempt.record_outcome)
             raise
         attempt.record_outcome = partial(self._record_result, intent, result, attempt)
         return await _end(attempt, attempt.record_outcome), result
+
+    async def _record_interruption(self, unknown: Effect, attempt: _Attempt) -> Effect:
+        """Record that the action was interrupted now, and for how long its request may land."""
+        extra = {interruptions.TTL_METADATA: str(attempt.lease.ttl)}
+        try:
+            return await self._write_and_release(unknown, attempt, extra)
+        except StatehouseError:
+            # As after a crash, only the lease's expiry can now make the next attempt wait.
+            attempt.lease._set_ended()
+            raise
 
     async def _record_result(self, intent: Effect, result: Any, attempt: _Attempt) -> Effect:
         """Record what the action returned, or else hand it to the caller in an error."""
@@ -496,10 +542,12 @@ class EffectStore:
                 raise _taken_over_error(recorded) from None
             return await self._write_outcome(final_record, read_at, attempt)
 
-    async def _write_and_release(self, effect: Effect, attempt: _Attempt) -> Effect:
+    async def _write_and_release(
+        self, effect: Effect, attempt: _Attempt, extra: Mapping[str, str] | None = None
+    ) -> Effect:
         """End our attempt in one commit, if it still has the lease and its record is unchanged."""
         lease = attempt.lease
-        async with self._transaction(effect, effect.commit_ts) as tx:
+        async with self._transaction(effect, effect.commit_ts, extra=extra) as tx:
             tx.require(lease)
             tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
             attempt.last_write, lease._ending_ts = tx, lease.commit_ts
@@ -510,10 +558,8 @@ class EffectStore:
         attempt.last_write = self._transaction(effect, read_at)
         return await self._commit(attempt.last_write, effect)
 
-    async def _commit(self, tx: AsyncTransaction, effect: Effect, *required: HeldLease) -> Effect:
+    async def _commit(self, tx: AsyncTransaction, effect: Effect) -> Effect:
         """Commit the `_transaction` of a new state."""
-        for lease in required:
-            tx.require(lease)
         try:
             return replace(effect, commit_ts=await tx.commit())
         except ConflictError as error:
@@ -524,21 +570,27 @@ class EffectStore:
             ) from error
 
     def _transaction(
-        self, effect: Effect, read_at: int, causes: Sequence[int] = ()
+        self,
+        effect: Effect,
+        read_at: int,
+        causes: Sequence[int] = (),
+        extra: Mapping[str, str] | None = None,
     ) -> AsyncTransaction:
         """Return a transaction that records a state, unless the key changed after `read_at`."""
-        tx = self._begin(effect, causes)
+        tx = self._begin(effect, causes, extra)
         tx.put(self._agent_id, effect.record_key, effect.to_record(), if_unchanged_since=read_at)
         return tx
 
-    def _begin(self, effect: Effect, causes: Sequence[int] = ()) -> AsyncTransaction:
+    def _begin(
+        self, effect: Effect, causes: Sequence[int] = (), extra: Mapping[str, str] | None = None
+    ) -> AsyncTransaction:
         metadata = requests.metadata(
             run_id=effect.run_id,
             tool_call_id=effect.key,
             actor=self._metadata.actor,
             reason=self._metadata.reason or str(effect),
             caused_by=list(dict.fromkeys([*self._metadata.caused_by, *causes])),
-            extra={**self._metadata.extra, STATE_METADATA: effect.state},
+            extra={**self._metadata.extra, **(extra or {}), STATE_METADATA: effect.state},
         )
         tx = AsyncTransaction(self._session, self._scope, None, metadata)
         tx._is_coordination = True
@@ -592,14 +644,14 @@ def _completed_record(effect: Effect, result: Any) -> Effect:
     return replace(done, result=record["result"])
 
 
-def _error_text(error: Exception) -> str:
+def _error_text(error: BaseException) -> str:
     """Return an exception's class and message, such as `CardDeclined: no funds`.
 
     The class has no field of its own, because older clients reject a record with an unknown field.
     """
     name, message = type(error).__name__, ""
     with suppress(Exception):  # A broken `__str__` must not lose the outcome.
-        message = str(error)
+        message = without_url_secrets(str(error), error)
     return _storable(f"{name}: {message}" if message else name)
 
 
@@ -639,6 +691,13 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
         f"{effect} {event} at commit {effect.commit_ts}, and its outcome is unknown. Find out "
         "whether it happened and record that with `effects.resolve`, or pass `on_unknown=`",
         effect,
+    )
+
+
+def _still_running_error(effect: Effect, remaining_s: float) -> LeaseHeldError:
+    return LeaseHeldError(
+        f"{effect} was interrupted, and the lookup has not found it, but its request may still"
+        f" arrive for {remaining_s:.1f} s. It was not run again; call `effect` again later"
     )
 
 
