@@ -855,3 +855,13 @@ def test_explain_does_not_call_an_unreadable_key_deleted(secure, capsys):
     assert "changed hidden/hidden\n" in text
     assert "read hidden/hidden\n" in text
     assert "fortune" not in text
+
+
+def test_an_admin_of_retention_who_may_not_read_is_checked_against_the_other_rules(secure):
+    secure.create_user("archivist", Grant.on("archive/*", "admin"))
+    with secure.client("archivist", namespace="archive") as archivist:
+        archivist.retention.set(keys="audit/")
+        with pytest.raises(InvalidRequestError, match="keeps for ever"):
+            archivist.retention.set(agents="support/", versions=1)
+        assert denied(archivist.with_options(namespace="default").retention.list)
+        archivist.retention.delete(keys="audit/")

@@ -421,7 +421,11 @@ class Steps:
         self.log(rule)
         self.node.skip_log()
         kept = {"versions": versions, "max_age": timedelta(seconds=max_age)}
-        self.admin.retention.set(agents=agents, keys=keys, **kept)
+        try:
+            self.admin.retention.set(agents=agents, keys=keys, **kept)
+        except errors.InvalidRequestError as error:
+            require("keeps for ever" in str(error), f"a rule was refused: {error}")
+            return
         self.model.commit(writing.system_operation(rule))
         self.wait_for_retention()
 

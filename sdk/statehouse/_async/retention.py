@@ -6,6 +6,7 @@ from collections.abc import (
     Mapping,
 )
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Unpack
 
 from statehouse_proto.v2 import history_pb2
@@ -15,7 +16,6 @@ from statehouse._async.group import AsyncGroup
 from statehouse._calls import (
     retention,
 )
-from statehouse._calls.transaction import committed
 from statehouse._wire.requests import (
     checked_name,
     checked_number,
@@ -23,7 +23,6 @@ from statehouse._wire.requests import (
 )
 from statehouse.errors import (
     InvalidRequestError,
-    NotFoundError,
 )
 from statehouse.models.events import (
     MetadataFields,
@@ -58,6 +57,7 @@ class AsyncRetention(AsyncGroup):
         no rule matches, everything is kept.
 
         If several rules match, the longest agent prefix wins, and then the longest key prefix.
+        But only a narrower rule may trim what another keeps for ever.
 
         Args:
             agents: The rule applies to agents whose id has this prefix; "" means all.
@@ -72,7 +72,9 @@ class AsyncRetention(AsyncGroup):
             The commit_ts of the change.
 
         Raises:
-            InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30.
+            InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30. Or this
+                rule crosses another, so that one would trim what the other keeps for ever; first
+                set a rule for their overlap. No rule was set.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -98,12 +100,11 @@ class AsyncRetention(AsyncGroup):
             The commit_ts of the deletion.
 
         Raises:
+            InvalidRequestError: Without it, a rule would trim what another keeps for ever,
+                although it is not the narrower one. Nothing was deleted.
             NotFoundError: There is no such rule.
             OutcomeUnknownError: The change may or may not have been committed.
         """
-        self._scope.write_claims()
-        if all((rule.agents, rule.keys) != (agents, keys) for rule in await self.list(stale=False)):
-            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
         return await self._commit(RuleChange(agents, keys, deleted=True), metadata)
 
     async def preview(
@@ -144,9 +145,10 @@ class AsyncRetention(AsyncGroup):
         return await self._session.run(retention.rules, request)
 
     async def _commit(self, rule: RuleChange, metadata: Mapping[str, Any]) -> int:
-        tx = self._scope.transaction(metadata)
-        tx._buffer_system_change("", rule)
-        return await self._session.run(committed, tx, "the retention rule", "it is safe to retry")
+        self._scope.write_claims()
+        listing = self._scope.request(history_pb2.ListRulesRequest, {"stale": False})
+        begin = partial(self._scope.transaction, metadata)
+        return await self._session.run(retention.change_rule, listing, begin, rule)
 
 
 def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:

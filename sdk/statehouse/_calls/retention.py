@@ -1,13 +1,16 @@
-"""Lists and previews retention rules, and removes agents."""
+"""Changes, lists and previews retention rules, and removes agents."""
+
+import time
+from collections.abc import Callable
 
 from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse import errors
-from statehouse._calls import reads
+from statehouse._calls import reads, rule_crossings
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
-from statehouse._wire import decode
-from statehouse.models.events import RemovalChange
+from statehouse._wire import commits, decode
+from statehouse.models.events import RemovalChange, RuleChange
 from statehouse.models.retention import RetentionPreview, RetentionRule
 
 
@@ -19,6 +22,68 @@ async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> 
         return await committed(session, tx, f"the removal of agent {agent_id!r}", "list the agents")
     except errors.AlreadyCommittedError as repeat:
         return repeat.commit_ts
+
+
+async def change_rule(
+    session: Session,
+    listing: wire.ListRulesRequest,
+    begin: Callable[[], BaseTransaction],
+    change: RuleChange,
+) -> int:
+    """Set or delete a rule, provided that the rules which it was checked against are unchanged."""
+    give_up_at_s = session.deadline_s()
+    while True:
+        try:
+            return await _try_change(session, listing, begin, change)
+        except errors.ConflictError:
+            if time.monotonic() >= give_up_at_s:
+                raise
+
+
+async def _try_change(
+    session: Session,
+    listing: wire.ListRulesRequest,
+    begin: Callable[[], BaseTransaction],
+    change: RuleChange,
+) -> int:
+    async def commit(*conditions: bytes) -> int:
+        tx = begin()
+        tx._buffer_system_change("", change)
+        for condition in conditions:
+            tx._require(condition)
+        return await committed(session, tx, "the retention rule", "it is safe to retry")
+
+    try:
+        response = await reads.read_one(session, listing)
+    except errors.PermissionDeniedError:
+        if change.deleted:
+            raise
+        # A node of 0.15 shows the rules only to readers. A later one denies this commit too.
+        return await commit()
+    _check_change(list(decode.from_wire(response.rules)), change)
+    try:
+        return await commit(
+            commits.expects_rules_unchanged_since(listing.namespace, response.served_at)
+        )
+    except errors.InvalidRequestError as error:
+        is_condition_unknown = "preconditions[0].agent_id is empty" in str(error)
+        if not is_condition_unknown:
+            raise
+    return await commit()  # The leader still runs 0.15.
+
+
+def _check_change(stored: list[RetentionRule], change: RuleChange) -> None:
+    rule = RetentionRule(
+        change.agent_prefix, change.key_prefix, change.versions, change.duration_us / 1e6
+    )
+    if not change.deleted:
+        rule_crossings.check_set(stored, rule)
+    elif any((other.agents, other.keys) == (rule.agents, rule.keys) for other in stored):
+        rule_crossings.check_delete(stored, rule)
+    else:
+        raise errors.NotFoundError(
+            f"no retention rule for agents {rule.agents!r} and keys {rule.keys!r}"
+        )
 
 
 async def rules(session: Session, request: wire.ListRulesRequest) -> list[RetentionRule]:

@@ -7,6 +7,7 @@ from collections.abc import (
     Mapping,
 )
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Unpack
 
 from statehouse_proto.v2 import history_pb2
@@ -15,7 +16,6 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._calls import (
     retention,
 )
-from statehouse._calls.transaction import committed
 from statehouse._sync.group import Group
 from statehouse._wire.requests import (
     checked_name,
@@ -24,7 +24,6 @@ from statehouse._wire.requests import (
 )
 from statehouse.errors import (
     InvalidRequestError,
-    NotFoundError,
 )
 from statehouse.models.events import (
     MetadataFields,
@@ -59,6 +58,7 @@ class Retention(Group):
         no rule matches, everything is kept.
 
         If several rules match, the longest agent prefix wins, and then the longest key prefix.
+        But only a narrower rule may trim what another keeps for ever.
 
         Args:
             agents: The rule applies to agents whose id has this prefix; "" means all.
@@ -73,7 +73,9 @@ class Retention(Group):
             The commit_ts of the change.
 
         Raises:
-            InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30.
+            InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30. Or this
+                rule crosses another, so that one would trim what the other keeps for ever; first
+                set a rule for their overlap. No rule was set.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -99,12 +101,11 @@ class Retention(Group):
             The commit_ts of the deletion.
 
         Raises:
+            InvalidRequestError: Without it, a rule would trim what another keeps for ever,
+                although it is not the narrower one. Nothing was deleted.
             NotFoundError: There is no such rule.
             OutcomeUnknownError: The change may or may not have been committed.
         """
-        self._scope.write_claims()
-        if all((rule.agents, rule.keys) != (agents, keys) for rule in self.list(stale=False)):
-            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
         return self._commit(RuleChange(agents, keys, deleted=True), metadata)
 
     def preview(
@@ -145,9 +146,10 @@ class Retention(Group):
         return self._session.run(retention.rules, request)
 
     def _commit(self, rule: RuleChange, metadata: Mapping[str, Any]) -> int:
-        tx = self._scope.transaction(metadata)
-        tx._buffer_system_change("", rule)
-        return self._session.run(committed, tx, "the retention rule", "it is safe to retry")
+        self._scope.write_claims()
+        listing = self._scope.request(history_pb2.ListRulesRequest, {"stale": False})
+        begin = partial(self._scope.transaction, metadata)
+        return self._session.run(retention.change_rule, listing, begin, rule)
 
 
 def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:

@@ -49,6 +49,8 @@ class Requirement(NamedTuple):
     agents: str = ""
     exact: bool = True
     """False: on all agents with this prefix."""
+    other_verb: str = ""
+    """A verb that is enough too."""
 
     def is_in(self, grants: Iterable[Grant]) -> bool:
         return any(grant.covers(*self[:3], exact=self.exact) for grant in grants)
@@ -96,6 +98,9 @@ class Permissions:
         self._readable: set[tuple[str, str]] = set()
 
     def allow(self, requirement: Requirement) -> bool:
+        other_verb = requirement.other_verb
+        if other_verb and requirement._replace(verb=other_verb).is_in(self.grants):
+            return True
         if requirement.exact and requirement.verb == READ:
             return self.may_read(requirement.namespace, requirement.agents)
         return requirement.is_in(self.grants)

@@ -25,6 +25,7 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.rpc.wire import system_records
 
+_RULES_KEY = ".statehouse/rules"
 _NO_METADATA = Metadata()
 _NO_INDEXES: frozenset[int] = frozenset()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
@@ -174,6 +175,9 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
             )
         case _:
             assert_never(field_name)
+    if message.key == _RULES_KEY and not message.agent_id:
+        # The rules are the keys of one system agent, so this is a condition on that whole agent.
+        return Precondition(message.namespace, core_records.RULES, "", expectation.value, number)
     if core_records.is_system_record(message.agent_id, message.key):
         # Only valid if the transaction writes that system record, and then it is redundant.
         raise invalid_argument(
