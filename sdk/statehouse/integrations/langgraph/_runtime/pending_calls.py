@@ -5,12 +5,13 @@ committed by a later one, which may follow an erasure.
 """
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
 from statehouse.integrations.langgraph._format.requests import Caller, CallLocation, Part, size_of
+from statehouse.integrations.langgraph._runtime import runs
 from statehouse.integrations.langgraph._runtime.step_inputs import Task
 
 _HELD_CHARS_MAX: Final = 64 << 20
@@ -49,6 +50,11 @@ class PendingCalls:
         self._parts: dict[Part, Part] = {}
         """One copy of each part, because most of a request repeats the one before."""
         self._size_chars = 0
+        self._is_committed: dict[str, bool] = {}
+        """By task: True once it has a commit of its own, and False once the run has abandoned it.
+
+        Whichever comes first takes its calls, so that they are not recorded twice.
+        """
         self.is_thread_marked = False
         """Whether a commit of the run has said in the thread's attributes that it has records."""
         self.before_run: dict[Caller, CallLocation | None] = {}
@@ -85,15 +91,36 @@ class PendingCalls:
         A node that hands over to its parent graph with a `Command` has no commit of its own.
         """
         with self._lock:
-            return [call for call in self._calls if call.task.id_in(ns) == task_id]
+            calls = [call for call in self._calls if call.task.id_in(ns) == task_id]
+            is_deferred = any(call.task.is_deferred for call in calls)
+            if is_deferred and not self._is_committed.setdefault(task_id, True):
+                return []
+            return calls
 
-    def of_checkpoint(self, ns: str, checkpoint_id: str) -> list[ModelCall]:
+    def abandon_unfinished(self, ns: str, checkpoint_id: str) -> set[str]:
+        """Return the tasks with calls that a run leaves unfinished as it exits at this checkpoint.
+
+        With `durability="exit"`, LangGraph never commits a task that ends after that.
+        """
+        with self._lock:
+            task_ids = {
+                call.task.id_in(ns)
+                for call in self._calls
+                if call.task.is_deferred and call.task.checkpoints.get(ns) == checkpoint_id
+            }
+            unfinished = filter(runs.is_unfinished, task_ids)
+            return {each for each in unfinished if not self._is_committed.setdefault(each, False)}
+
+    def of_checkpoint(
+        self, ns: str, checkpoint_id: str, abandoned: Collection[str]
+    ) -> list[ModelCall]:
         """Return the calls that led to a checkpoint, if their tasks get no commits of their own."""
         calls = []
         with self._lock:
             for call in self._calls:
                 started_from = call.task.checkpoints.get(ns)
-                if call.task.is_deferred and started_from and started_from < checkpoint_id:
+                is_earlier = call.task.is_deferred and started_from and started_from < checkpoint_id
+                if is_earlier or call.task.id_in(ns) in abandoned:
                     calls.append(call)
         return calls
 

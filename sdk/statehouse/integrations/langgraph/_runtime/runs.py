@@ -9,6 +9,7 @@ branches. When it ends, its parent learns its reads. Runs that share no parent s
 on one thread. See docs/design/history.md#reads-outside-a-task.
 """
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -152,6 +153,14 @@ _runs: dict[UUID, Run | None] = {}
 """The unfinished runs. None if several have the same id, which an application can choose."""
 _running_tasks: Counter[str] = Counter()
 """How many of `_runs` are each task. Two runs from the same checkpoint have the same task ids."""
+_cancelled_tasks: dict[str, None] = {}
+"""The tasks whose latest attempt was cancelled, oldest first."""
+
+
+def is_unfinished(task_id: str) -> bool:
+    """Return whether a task is still running, or was cancelled before it had a result."""
+    with _lock:
+        return task_id in _running_tasks or task_id in _cancelled_tasks
 
 
 def is_running(task_id: str) -> bool:
@@ -241,6 +250,7 @@ def _register(run_id: UUID, run: Run) -> None:
     _runs[run_id] = run
     if run.task_id:
         _running_tasks[run.task_id] += 1
+        _cancelled_tasks.pop(run.task_id, None)
     if len(_runs) > RUNS_MAX:
         _unregister(next(iter(_runs)))
 
@@ -285,9 +295,18 @@ class _Handler(BaseCallbackHandler):
         if run is not None:
             run.end()
 
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        run = _runs.get(run_id)
+        if run is not None and run.task_id and isinstance(error, asyncio.CancelledError):
+            with _lock:
+                _cancelled_tasks[run.task_id] = None
+                if len(_cancelled_tasks) > RUNS_MAX:
+                    del _cancelled_tasks[next(iter(_cancelled_tasks))]
+        self._end(run_id=run_id)
+
     on_chain_start = on_tool_start = on_retriever_start = _start
     on_chain_end = on_tool_end = on_retriever_end = _end
-    on_chain_error = on_tool_error = on_retriever_error = _end
+    on_tool_error = on_retriever_error = _end
 
 
 @cache

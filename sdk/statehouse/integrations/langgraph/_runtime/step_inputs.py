@@ -10,7 +10,7 @@ See docs/design/history.md#observations-and-links.
 
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -195,14 +195,18 @@ class StepInputs:
         return inputs
 
     def take_for_checkpoint(
-        self, graph: GraphKeys, checkpoint_id: str, parent_id: str | None
+        self,
+        graph: GraphKeys,
+        checkpoint_id: str,
+        parent_id: str | None,
+        abandoned: Collection[str],
     ) -> Inputs:
-        """Remove and return the inputs of earlier tasks that get no commit of their own."""
+        """Remove and return the inputs of earlier or abandoned tasks, if they get no commit."""
 
         def is_covered(task: Task) -> bool:
             started_from = task.checkpoints[graph.ns]
             if task.is_deferred:
-                return started_from < checkpoint_id
+                return started_from < checkpoint_id or task.id_in(graph.ns) in abandoned
             return started_from == parent_id and not task.id_in(graph.ns)
 
         inputs, _ = self._take(graph, graph.checkpoint(checkpoint_id), is_covered)

@@ -11,13 +11,14 @@ A saver has one `Recorder`, which caches the `ThreadRecords` of each thread. Eac
 recording run has one `CommitRecorder`.
 """
 
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
-from statehouse._bridge import run_blocking
+from statehouse._bridge import run_blocking, sleep
 from statehouse._values.cache import Cache
 from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS, recorded_for
 from statehouse.errors import (
@@ -30,6 +31,7 @@ from statehouse.errors import (
 from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.layout import REQUESTS, GraphKeys
 from statehouse.integrations.langgraph._format.requests import chain_of, start_key
+from statehouse.integrations.langgraph._runtime import runs
 from statehouse.integrations.langgraph._runtime.fences import FencedRun
 from statehouse.integrations.langgraph._runtime.model_calls import (
     follow_model_calls,
@@ -49,6 +51,9 @@ Result = TypeVar("Result")
 
 _OLDEST_SORT_KEY: Final = 1
 """A sort key never decreases, so this leaves the thread's last activity as it is."""
+_ABANDONED_WAIT_S_MAX: Final = 1.0
+"""How long a run's last checkpoint waits for the partial replies of its cancelled tasks."""
+_ABANDONED_POLL_S: Final = 0.005
 _REJECTIONS: Final = (InvalidRequestError, PermissionDeniedError, StorageFullError)
 """The errors that a record can cause. After each of them, nothing was committed."""
 
@@ -167,10 +172,21 @@ class CommitRecorder:
         if calls := self._run.pending.of_task(self._run.graph.ns, task_id):
             self._steps.setdefault(task_id, StepContent(calls))
 
-    def add_checkpoint(self, checkpoint_id: str) -> None:
-        """Take along the calls of a run with `durability="exit"`, whose tasks have no commits."""
-        if calls := self._run.pending.of_checkpoint(self._run.graph.ns, checkpoint_id):
+    async def add_checkpoint(self, checkpoint_id: str) -> set[str]:
+        """Take along the calls of a run with `durability="exit"`, whose tasks have no commits.
+
+        Returns the unfinished tasks among them. The commit must record their reads too, by which
+        `forget` finds the requests that quote a memory.
+        """
+        pending, ns = self._run.pending, self._run.graph.ns
+        abandoned = pending.abandon_unfinished(ns, checkpoint_id)
+        # LangGraph sends this checkpoint before it cancels them, and then waits for them anyway.
+        give_up_at_s = time.monotonic() + _ABANDONED_WAIT_S_MAX
+        while any(map(runs.is_running, abandoned)) and time.monotonic() < give_up_at_s:
+            await sleep(self._run.client, _ABANDONED_POLL_S)
+        if calls := pending.of_checkpoint(ns, checkpoint_id, abandoned):
             self._steps.setdefault(checkpoint_id, StepContent(calls))
+        return abandoned
 
     async def add_traceback(self, task_id: str, error: Exception) -> None:
         """Take along where a task failed. Call this after `add_task`."""
