@@ -21,8 +21,8 @@ _PUNCTUATION_AROUND_WORDS: Final = ".,:;!?…*_`'\"“”()[]{}"
 _COMPARISONS_PER_STEP: Final = 16
 """How many pairs of tokens are compared in the time of one step of a `budget`."""
 
-_SENTENCES_MARKED_MAX: Final = 20
-"""Each is searched for in the whole text, and an excerpt has no room for more."""
+_MISSED_SENTENCES_MAX: Final = 20
+"""A sentence that looks different in the text costs a search of all of it."""
 
 _Piece = tuple[str, str]
 """An HTML tag or "", and its text."""
@@ -35,7 +35,9 @@ def highlighted(value: Any, wording: Wording | Matcher, width: int) -> Markup:
     text, position = _text(value), 0
     pieces: list[_Piece] = []
     spans = (
-        _claim_spans(value, text, wording) if isinstance(wording, Matcher) else wording.spans(text)
+        _claim_spans(value, text, wording, width)
+        if isinstance(wording, Matcher)
+        else wording.spans(text)
     )
     for start, end in spans:
         pieces += [("", text[position:start]), ("mark", text[start:end])]
@@ -43,18 +45,24 @@ def highlighted(value: Any, wording: Wording | Matcher, width: int) -> Markup:
     return _html([*pieces, ("", text[position:])], width)
 
 
-def _claim_spans(value: Any, text: str, matcher: Matcher) -> list[tuple[int, int]]:
+def _claim_spans(value: Any, text: str, matcher: Matcher, width: int) -> list[tuple[int, int]]:
     """Return where a value's text states a trace's claim: the words, or else the whole sentence.
 
     The verdicts are about the sentences of the value's own strings, which its text joins.
+    Those that begin more than `width` characters after the first are not in view.
     """
     wording = matcher.splitter.wording
     stating = matcher.stating(value)
-    spans, position = [], 0
-    for sentence in stating[:_SENTENCES_MARKED_MAX]:
+    spans: list[tuple[int, int]] = []
+    position = missed = 0
+    for sentence in stating:
+        is_out_of_view = bool(spans) and position > spans[0][0] + width
+        if is_out_of_view or missed == _MISSED_SENTENCES_MAX:
+            break
         shown = " ".join(sentence.text.split())
         start = text.find(shown, position)
         if start < 0:
+            missed += 1
             continue
         position = start + len(shown)
         for first, last in wording.spans(shown) or [(0, len(shown))]:

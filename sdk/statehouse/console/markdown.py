@@ -50,7 +50,7 @@ def markdown(text: str) -> Markup:
 
 
 def excerpt(text: str) -> str:
-    """Return the start of a message as one line without Markdown's common punctuation.
+    """Return the start of a model's message as one line without Markdown's common punctuation.
 
     A list shows many of these, so no parser is used.
     """
@@ -62,6 +62,11 @@ def excerpt(text: str) -> str:
         # A table's cells are separated by dots. Those of the line below its header have no text.
         lines += [f"{cell} ·" for cell in line.split("|") if cell.strip(" \t\r:-")]
     return as_read("\n".join(lines)).removesuffix(" ·")
+
+
+def as_typed(text: str) -> str:
+    """Return the start of a person's message as one line. People do not write Markdown."""
+    return " ".join(text[:_EXCERPT_SOURCE_LENGTH].split())
 
 
 def without_image_markers(message: Message) -> str:

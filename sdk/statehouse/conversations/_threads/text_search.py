@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import re
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
@@ -89,18 +89,21 @@ class TextQuery:
         """Return whether the query is this whole text."""
         return fold(as_read(text)) == self._whole
 
-    def excerpt(self, text: str) -> Excerpt:
-        """Return the text around the first match, or nothing unless every term occurs."""
-        spelling, _ = self._matching_spelling(text)
+    def excerpt(self, text: str, *, is_typed: bool = False) -> Excerpt:
+        """Return the text around the first match, or nothing unless every term occurs.
+
+        A text that a person has typed keeps what only looks like Markdown.
+        """
+        spelling, _ = self._matching_spelling(text, is_typed)
         return self._around_first_match(spelling) if spelling else ()
 
-    def closest_excerpt(self, text: str) -> tuple[Excerpt, bool]:
+    def closest_excerpt(self, text: str, *, is_typed: bool = False) -> tuple[Excerpt, bool]:
         """Like `excerpt`, but return the part with the most terms, and whether it has them all.
 
         In a long prompt, the first match of `allergic to nuts` is some unrelated "to". So the
         candidates are the query as it was typed, or else each occurrence of its longest term.
         """
-        spelling, folded = self._matching_spelling(text)
+        spelling, folded = self._matching_spelling(text, is_typed)
         if not spelling:
             return (), False
         anchor = self._whole if self._whole in folded else max(self._terms, key=len)
@@ -118,14 +121,21 @@ class TextQuery:
             best_start, best_end = bisect_right(ends, best_start), bisect_right(ends, best_end)
         return self._highlighted(spelling, best_start, best_end), best_count == len(self._terms)
 
-    def _matching_spelling(self, text: str) -> tuple[str, str]:
+    def _matching_spelling(self, text: str, is_typed: bool) -> tuple[str, str]:
         """Return a text as a reader sees it, and folded. Both are empty if it lacks a term."""
         # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
-        for spelling in map(as_read, json_spellings(_PLACEHOLDER.sub(" … ", text))):
+        text = _PLACEHOLDER.sub(" … ", text)
+        match = self._first_with_terms(map(as_read, json_spellings(text)))
+        if match and is_typed:
+            match = self._first_with_terms([" ".join(text.split())]) or match
+        return match or ("", "")
+
+    def _first_with_terms(self, spellings: Iterable[str]) -> tuple[str, str] | None:
+        for spelling in spellings:
             folded = fold(spelling)
             if all(term in folded for term in self._terms):
                 return spelling, folded
-        return "", ""
+        return None
 
     def _around_first_match(self, text: str) -> Excerpt:
         first_start, first_end = next(term_spans(self._terms, text))
@@ -317,7 +327,7 @@ class _Collector:
         # A step repeats the messages, errors and questions of its subgraphs.
         if (passage.identity, passage.text) in self._listed:
             return
-        excerpt = self._query.excerpt(passage.text)
+        excerpt = self._query.excerpt(passage.text, is_typed=passage.source == "user")
         if not excerpt:
             return
         if len(self.matches.hits) == self._limit:

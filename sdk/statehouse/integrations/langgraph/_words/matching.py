@@ -47,18 +47,19 @@ class Matcher:
 
     def __init__(self, text: str) -> None:
         self._query = TextQuery(text)
-        self._excerpts: dict[str, tuple[Excerpt, bool]] = {}
+        self._excerpts: dict[tuple[str, bool], tuple[Excerpt, bool]] = {}
         self._pieces: dict[tuple[Part, ...], Passage | None] = {}
 
     def in_text(self, place: str, text: str) -> Passage | None:
         """Return the passage of a text that has the words, if it has them."""
-        if text not in self._excerpts:
-            self._excerpts[text] = self._closest_excerpt(text)
-        excerpt, has_all_words = self._excerpts[text]
+        is_typed = place.endswith(USER_MESSAGE)
+        if (text, is_typed) not in self._excerpts:
+            self._excerpts[text, is_typed] = self._closest_excerpt(text, is_typed)
+        excerpt, has_all_words = self._excerpts[text, is_typed]
         return Passage(place, excerpt, is_scattered=not has_all_words) if excerpt else None
 
-    def _closest_excerpt(self, text: str) -> tuple[Excerpt, bool]:
-        excerpt, has_all_words = self._query.closest_excerpt(text)
+    def _closest_excerpt(self, text: str, is_typed: bool) -> tuple[Excerpt, bool]:
+        excerpt, has_all_words = self._query.closest_excerpt(text, is_typed=is_typed)
         if not excerpt and (decoded := _decode_python_escapes(text)) != text:
             return self._query.closest_excerpt(decoded)
         return excerpt, has_all_words
