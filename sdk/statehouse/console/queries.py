@@ -412,12 +412,6 @@ class NamespaceView:
 
     # -- State ----------------------------------------------------------------------------------
 
-    async def key_groups(
-        self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE
-    ) -> list[KeyGroup]:
-        """Return the groups of `key_page`."""
-        return (await self.key_page(agent_id, at, after, limit)).groups
-
     async def key_page(
         self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE
     ) -> KeyPage:

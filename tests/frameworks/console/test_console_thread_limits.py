@@ -49,7 +49,7 @@ def rest(browser):
 
     def follow(shown, label):
         address = re.search(f'<a class="omitted" href="([^"]*)">{label}</a>', shown)
-        assert address, re.findall('class="omitted".*', shown)
+        assert address, re.findall('class="omitted"[^<]*', shown)
         return get(browser, html.unescape(address[1]))
 
     return follow
