@@ -24,7 +24,7 @@ from statehouse.testing.processes import (
 )
 
 from statehouse import Statehouse, StatehouseError
-from tests.helpers import members
+from tests.helpers import false_alarms, members
 from tests.helpers.waiting import eventually
 
 MACHINES = 16
@@ -188,6 +188,15 @@ class Deployment:
                     f"{problem}, {SETTLE_TIMEOUT_S:g} s later; see {self.directory}"
                 )
             time.sleep(0.1)
+
+    def false_alarms(self) -> list[str]:
+        """Return what the members report although no step touches their files or settings."""
+        members = self.members.values()
+        alarms = false_alarms.in_statuses([status for m in members if (status := m.status())])
+        for log in self.directory.glob("*.log"):
+            lines = log.read_text(errors="replace").splitlines()
+            alarms += false_alarms.in_logs(lines, expected=[false_alarms.SILENT_LEADER])
+        return alarms
 
     def _problem(self, target_ts: int) -> tuple[str, int]:
         """Return what is still wrong, if anything, and the commit_ts that all nodes must reach."""

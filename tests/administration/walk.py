@@ -45,6 +45,8 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
                     before = writers.acknowledged_count
                     step(deployment, rng)
                     deployment.settle()
+                    if alarms := deployment.false_alarms():
+                        raise AssertionError(f"false alarms: {alarms}")
                     eventually(
                         lambda before=before: writers.acknowledged_count > before,
                         timeout_s=WRITE_TIMEOUT_S,

@@ -27,6 +27,7 @@ class Operation(Fault):
 
 class LeadershipTransfer(Operation):
     kind = "leadership transfer"
+    alarms = ()
 
     def inject(self, cluster: Cluster) -> str:
         leader = cluster.wait_leader()

@@ -11,7 +11,8 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from statehouse.testing.processes import is_listening
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, namespace_command
 from tests.chaos.sandbox import command
-from tests.helpers import members
+from tests.helpers import false_alarms, members
 from tests.helpers.haproxy import HAProxy
 
 STATUS_TIMEOUT_S = 2.0
@@ -99,6 +100,7 @@ class Cluster:
         self.network = network
         self.violations: list[str] = []
         self._directory = directory
+        self._lines_read: Counter[Path] = Counter()
         self._mutant = mutant
         self._mixed_with = mixed_with
         self._initial_members = range(1, initial_members + 1)
@@ -167,15 +169,20 @@ class Cluster:
         """Start the process without waiting for it."""
         if node.process is not None:
             raise RuntimeError(f"{node.name} is already running")
+        other_code = self._mixed_with if self.runs_other_code(node) else None
         with node.log.open("ab") as log:
             node.process = subprocess.Popen(
                 [*namespace_command(node.number), *_command_line(node, self._initial_members)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=_environment(node, self._mutant, self._mixed_with),
+                env=_environment(node, self._mutant, other_code),
                 start_new_session=True,
             )
+
+    def runs_other_code(self, node: Node) -> bool:
+        """Whether the node runs the checkout that the run is mixed with."""
+        return self._mixed_with is not None and node.number % 2 == 0
 
     def initialize(self) -> None:
         """Form the cluster, after starting its initial members."""
@@ -285,6 +292,16 @@ class Cluster:
         statuses = [self.status(node) for node in self.members]
         return [(s.name, s.commit_ts, s.chain_head) for s in statuses if s is not None]
 
+    def record_false_alarms(self, expected: Collection[str]) -> None:
+        """Record problems in the members' statuses, and alarms logged since the last call."""
+        statuses = [status for node in self.members if (status := self.status(node))]
+        alarms = false_alarms.in_statuses(statuses)
+        for log in self._directory.glob("n[0-9]*/log"):
+            lines = log.read_text(errors="replace").splitlines()
+            alarms += false_alarms.in_logs(lines[self._lines_read[log] :], expected)
+            self._lines_read[log] = len(lines)
+        self.violations += [f"false alarm: {alarm}" for alarm in alarms]
+
     def wait_until(
         self, condition: Callable[[], bool], timeout_message: str, timeout_s: float
     ) -> None:
@@ -309,7 +326,7 @@ def _command_line(node: Node, initial_members: range) -> list[str]:
 
 def _environment(node: Node, mutant: str, mixed_with: Path | None) -> dict[str, str]:
     sources = [_NODE_SITE]
-    if mixed_with is not None and node.number % 2 == 0:
+    if mixed_with is not None:
         sources += [mixed_with / part for part in ("sdk", "cluster", "statehouse")]
     path = os.pathsep.join([*map(str, sources), os.environ.get("PYTHONPATH", "")])
     return os.environ | {"PYTHONPATH": path, "CHAOS_CLOCK": str(node.clock), "CHAOS_MUTANT": mutant}

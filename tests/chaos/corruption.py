@@ -1,13 +1,14 @@
-"""Data corruption: a bit flip in a file of a stopped node."""
+"""Damaged data: a bit flip in a file of a stopped node, or deleted files of a running one."""
 
 import random
 import time
 from pathlib import Path
 
 from tests.chaos.admin_operations import replace
-from tests.chaos.cluster import Cluster
+from tests.chaos.cluster import Cluster, Node
 from tests.chaos.faults import Fault
-from tests.chaos.system_faults import EXIT_FAULT
+from tests.chaos.system_faults import EXIT_FAULT, EXIT_TIMEOUT_S
+from tests.helpers import false_alarms
 
 EXIT_STARTUP_ERROR = 1
 START_OR_EXIT_TIMEOUT_S = 60.0
@@ -56,6 +57,40 @@ class CorruptFile(Fault):
         else:
             cluster.wait_exited(node, (EXIT_STARTUP_ERROR, EXIT_FAULT), 0)
         replace(cluster, node)
+
+
+class DeleteLogs(Fault):
+    """A cleanup job deletes `*.log`. The node must stop, and start again as the same member."""
+
+    kind = "delete log files"
+    alarms = (false_alarms.FILES_GONE, false_alarms.SILENT_LEADER)
+
+    def inject(self, cluster: Cluster) -> str:
+        # An older release may not notice.
+        self._nodes = [node for node in self.victims(cluster) if not cluster.runs_other_code(node)]
+        for node in self._nodes:
+            node.may_exit = True
+            for file in list(node.data.rglob("*.log")):
+                file.unlink(missing_ok=True)
+        return "+".join(node.name for node in self._nodes)
+
+    def victims(self, cluster: Cluster) -> list[Node]:
+        return [self.victim(cluster)]
+
+    def heal(self, cluster: Cluster) -> None:
+        for node in self._nodes:
+            cluster.wait_exited(node, (EXIT_FAULT,), EXIT_TIMEOUT_S)
+            node.may_exit = False
+            cluster.start(node)
+
+
+class DeleteAllLogs(DeleteLogs):
+    """The same job runs on every host."""
+
+    kind = "delete all log files"
+
+    def victims(self, cluster: Cluster) -> list[Node]:
+        return cluster.members
 
 
 def _flip_bit(path: Path, position: float) -> None:

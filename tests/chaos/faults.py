@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from tests.chaos.cluster import Cluster, Node
 from tests.chaos.network import CLIENTS, FAST_PATH_PORT
+from tests.helpers import false_alarms
 
 LEADER_SHARE = 0.6
 """The probability of targeting the leader, where faults are most disruptive."""
@@ -35,6 +36,8 @@ class Fault:
     """A fault that lasts for `lasts_s` seconds."""
 
     kind: ClassVar[str]
+    alarms: ClassVar[tuple[str, ...]] = (false_alarms.SILENT_LEADER,)
+    """The alarms that nodes may log because of it. Any other is a violation."""
 
     def __init__(self, rng: random.Random) -> None:
         self.lasts_s = rng.uniform(0.8, 3.5)

@@ -1,7 +1,8 @@
 """The nemesis (Jepsen's term): injects faults on a schedule and checks recovery from each.
 
 The schedule is a series of seeded shuffles of all fault kinds, so every kind occurs before any
-repeats. After each fault, a write must succeed and every node must serve again.
+repeats. After each fault, a write must succeed and every node must serve again. No node
+may raise an alarm for which the fault gave no cause.
 """
 
 import json
@@ -38,6 +39,8 @@ KINDS: tuple[type[Fault], ...] = (
     system_faults.SlowDisk,
     system_faults.ClockJump,
     corruption.CorruptFile,
+    corruption.DeleteLogs,
+    corruption.DeleteAllLogs,
     admin_operations.LeadershipTransfer,
     admin_operations.RollingRestart,
     admin_operations.ReplaceMember,
@@ -127,6 +130,7 @@ class Nemesis:
         cluster.restart_crashed_nodes()
         time.sleep(QUIET_S)
         self.wait_busy(verdict.ACKNOWLEDGED_BETWEEN_FAULTS_MIN)
+        cluster.record_false_alarms(fault.alarms)
         self.injected.append(
             InjectedFault(
                 fault.kind, target, from_s, healed_s, write_recovery_s, started_ns, now_ns()

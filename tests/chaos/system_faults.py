@@ -119,6 +119,7 @@ class ClockJump(Fault):
     """The leader's wall clock jumps forwards or backwards; commit times must not decrease."""
 
     kind = "clock jump"
+    alarms = ()
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)

@@ -6,6 +6,7 @@ from tests.chaos import verdict
 from tests.chaos.faults import InjectedFault
 from tests.chaos.nemesis import BY_KIND, KINDS, schedule
 from tests.checkers.history import Commit, Event, Write, Written, write_history
+from tests.helpers import false_alarms
 
 SECOND_NS = 1_000_000_000
 
@@ -98,3 +99,9 @@ def test_insufficient_coverage_fails_the_run(tmp_path):
     assert evaluate(tmp_path, EVENTS, injected=()).violations == ["insufficient coverage: no fault"]
     [violation] = evaluate(tmp_path, EVENTS, injected=(PAUSE, FAULT_AFTER_LAST_COMMIT)).violations
     assert violation == "insufficient coverage: 0 operations succeeded during pause at 8 s"
+
+
+def test_alarm_is_false_unless_the_fault_explains_it():
+    lines = ["ERROR Files are gone; the node is stopping", "INFO Leader changed"]
+    assert false_alarms.in_logs(lines, BY_KIND["kill one"].alarms) == lines[:1]
+    assert false_alarms.in_logs(lines, BY_KIND["delete log files"].alarms) == []
