@@ -70,6 +70,8 @@ class RestartCheck:
             raise FilesLostError(lost, self._save(identity))
 
     def _lost_files(self) -> list[Path]:
+        if self._directory.is_temporary:
+            return []  # Stopping would lose the data that the open files still hold.
         return [
             *self._journal.lost_files(),
             *self._machine.lost_files(),

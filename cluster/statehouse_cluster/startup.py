@@ -272,6 +272,7 @@ def _assemble(
 ) -> Components:
     files = settings.directory.files
     identity, journal, marker = open_disk(settings, identity, machine, files, report)
+    journal.is_temporary = settings.directory.is_temporary
     poller = Poller()
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)

@@ -160,6 +160,17 @@ def test_recover_names_the_cause_if_the_node_was_killed_before_it_could_save(tmp
     assert "is empty, although the node has run" in result.stderr
 
 
+@pytest.mark.extended
+def test_node_in_memory_goes_on_if_its_temporary_files_are_cleaned_up(tmp_path):
+    command = ["env", f"TMPDIR={tmp_path}", *DAEMON, "--use-memory", "--listen", "127.0.0.1:0"]
+    with running(command, tmp_path / "output") as (process, address), Statehouse(address) as client:
+        client.put("bot", "before", 1)
+        delete(tmp_path)
+        client.put("bot", "after", 1)
+        assert_keys(client, ["before", "after"])
+    assert process.returncode == 0
+
+
 def test_embedded_program_goes_on_after_its_logs_were_deleted(tmp_path):
     directory = tmp_path / "data"
     with Statehouse(directory) as client:

@@ -120,6 +120,8 @@ class DataDirectory:
         self.path = path
         self._lock = lock
         self.files = files
+        self.is_temporary = False
+        """Whether it is discarded when its node exits, so that no restart needs its files."""
         self.store_count = 0
         """How often this process has begun to store the identity."""
 

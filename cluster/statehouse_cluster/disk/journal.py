@@ -94,6 +94,8 @@ class Journal:
         """Runs slow disk I/O."""
         self.is_slow = False
         """Whether small writes go through `run_long`, too."""
+        self.is_temporary = False
+        """Whether it is never opened again, and so may go on writing to a deleted file."""
         self.flush_count = 0
         """The number of batches written and synced."""
 
@@ -185,7 +187,8 @@ class Journal:
         if not self._pending:
             return
         segment = self._segments[-1]
-        self._check_in_place(segment)
+        if segment.presence(self._files) is not Presence.INTACT and not self.is_temporary:
+            raise FileLostError(segment.path)
         with self._disk():
             if segment.size_bytes >= self._segment_bytes and len(segment):
                 segment = self._begin_segment(segment)
@@ -344,10 +347,6 @@ class Journal:
         for entry in reversed(entries):
             self._cache.put(entry)
         return entries[0]
-
-    def _check_in_place(self, segment: Segment) -> None:
-        if segment.presence(self._files) is not Presence.INTACT:
-            raise FileLostError(segment.path)
 
     def _replace_log(self, entries: Sequence[LogEntry], digest: int) -> None:
         with self._disk():

@@ -84,6 +84,7 @@ class NodeFiles:
         if isinstance(directory, Path):
             directory = DataDirectory.open(directory, files)
         self.directory = directory
+        directory.is_temporary = self._temporary is not None
         _restrict_permissions(directory.path)
         try:
             self.directory.identify(name)
