@@ -81,6 +81,7 @@ def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_c
     followers = [node for node in cluster.nodes if node.number != leader.number]
     for node in followers:
         cluster.spawn(node.number)
+    eventually(lambda: all(node.report().serving for node in followers), timeout_s=WAIT_S)
     with Statehouse(",".join(node.client_address for node in followers), timeout=WAIT_S) as client:
         assert set(acknowledged) <= set(client.list_keys("bot"))
 
