@@ -39,7 +39,7 @@ def assert_keys(client: Statehouse, keys) -> None:
 
 def recover(source: Path, target: Path, *options: str) -> subprocess.CompletedProcess[str]:
     command = [*DAEMON, "recover", "--from", str(source), "--new-cluster", "--no-erasures"]
-    command += ["--data", str(target), *options]
+    command += ["--name", "n1", "--data", str(target), *options]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
