@@ -1,4 +1,4 @@
-"""A `transact` function that uses the client instead of its transaction gets a warning."""
+"""A `transact` function that writes through the client, not its transaction, gets a warning."""
 
 import asyncio
 import linecache
@@ -51,36 +51,6 @@ def test_as_an_error_the_warning_prevents_the_write(client, agent_id):
     with pytest.raises(OutsideTransactionWarning):
         client.transact(lambda _: client.put(agent_id, "paid", 10))
     assert client.get(agent_id, "paid") is None
-
-
-def test_a_read_is_named_although_other_keys_have_conditions(client, agent_id):
-    def add(tx):
-        count = client.get(agent_id, "count", default=0)
-        tx.put(agent_id, "count", count + tx.get(agent_id, "count/step", default=1))
-
-    with warned_lines() as lines:
-        client.transact(add)
-    assert lines == ['count = client.get(agent_id, "count", default=0)']
-
-
-@pytest.mark.parametrize(
-    "write",
-    [
-        lambda tx, agent, read: tx.put(agent, "other", 1),
-        lambda tx, agent, read: tx.put(agent, "key", 1, if_version=read.version),
-        lambda tx, agent, read: tx.increment(agent, "key"),
-        lambda tx, agent, read: (tx.get(agent, "key"), tx.put(agent, "key", 1)),
-        lambda tx, agent, read: (tx.scan_prefix(agent, "k"), tx.put(agent, "key", 1)),
-        lambda tx, agent, read: (
-            tx.require(agent, unchanged_since=read.served_at),
-            tx.put(agent, "key", 1),
-        ),
-    ],
-)
-def test_a_read_that_can_lose_no_update_is_not_reported(client, agent_id, write):
-    with warned_lines() as lines:
-        client.transact(lambda tx: write(tx, agent_id, client.get_state(agent_id, "key")))
-    assert lines == []
 
 
 def test_other_clients_leases_and_effects_are_not_reported(cluster, client, agent_id):

@@ -39,6 +39,9 @@ class AsyncTransaction(BaseTransaction):
         ```
     """
 
+    _is_applications = False
+    """Whether the application's code runs in its block, and may read through the client."""
+
     def __init__(
         self,
         session: AsyncSession,
@@ -296,9 +299,13 @@ class AsyncTransaction(BaseTransaction):
         return await self._session.run(self._commit)
 
     async def __aenter__(self) -> Self:
+        if self._is_applications:
+            self._outside_reads().enter(self._session.op_ids)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        if self._outside is not None:
+            self._outside.leave()
         if error is not None:
             self._abort_on_error()
         elif self._is_unfinished():

@@ -12,6 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import history
 from statehouse._session.session import Session, is_stale
+from statehouse._session.watches import WatchStart
 from statehouse._wire import decode, requests
 from statehouse.errors import WatchTimeoutError
 from statehouse.models.events import Progress, ReplayEvent
@@ -97,11 +98,18 @@ class _ReplayPosition:
         return is_in_range and not request.start.time_us
 
 
+def start_now(request: state.ReplayRequest, timeout_s: float) -> WatchStart:
+    """Return the start of a watch that is being opened, and that lasts for `timeout_s`."""
+    return WatchStart(
+        lambda session, wait_s: _latest(session, request, wait_s), timeout_s + GRACE_S
+    )
+
+
 async def events(
     session: Session,
     request: state.ReplayRequest,
     progress: bool = False,
-    from_now: bool = False,
+    start: WatchStart | None = None,
     timeout_s: float = math.inf,
 ) -> AsyncGenerator[Iterable[Any], None]:
     """Yield a replay's events in commit order, with a Progress after each batch if requested.
@@ -113,8 +121,8 @@ async def events(
     position = _ReplayPosition(request, progress=progress)
     if request.follow and request.skip_trimmed:
         position.head_at_start = await _latest(session, request, timeout_s + GRACE_S)
-    if from_now:
-        request.start.commit_ts = await _latest(session, request, timeout_s + GRACE_S) + 1
+    if start is not None:
+        request.start.commit_ts = await start.commit_ts(session) + 1
     async with aclosing(
         history.read_range(session, request, position, follow=request.follow, until_s=until_s)
     ) as batches:

@@ -1,7 +1,7 @@
-"""Warns if a `transact` function uses the client where it should use its transaction.
+"""Warns if a `transact` function writes through the client instead of its transaction.
 
-The function runs under a `Watch`. A context variable passes that on to the client's reads and
-commits, also in the tasks that the function starts.
+The function runs under a `Watch`. A context variable passes that on to the client's commits, also
+in the tasks that the function starts.
 """
 
 import asyncio
@@ -11,10 +11,7 @@ import warnings
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Protocol
 
-from statehouse_proto.v2 import state_pb2 as state
-
 from statehouse._session.ids import OpIds
-from statehouse._values import codec
 from statehouse.errors import OutsideTransactionWarning
 
 watches: Final[ContextVar[tuple["Watch", ...]]] = ContextVar("transact_watches", default=())
@@ -24,18 +21,10 @@ _WRITE: Final = (
     "a write through the client inside transact() commits on its own, even if the transaction"
     " fails, and again at each retry; write through the function's transaction instead"
 )
-_READ: Final = (
-    "a key was read through the client inside transact(), and the transaction writes it without a"
-    " condition, so a concurrent update can be lost; read it through the transaction instead"
-)
 
 
 class _Transaction(Protocol):
     """The part of `BaseTransaction` that a watch looks at."""
-
-    _written: dict[bytes, codec.Encoded | None]
-    _preconditions: list[bytes]
-    _ranges: tuple[bytes, ...]
 
     def _is_unfinished(self) -> bool: ...
 
@@ -64,7 +53,6 @@ class Watch:
         self._tx = tx
         self._task = _current_task()
         self._is_running = True
-        self._reads: dict[bytes, _Line | None] = {}
         self._task_writes: list[tuple[asyncio.Task[Any], _Line | None]] = []
 
     def __enter__(self) -> None:
@@ -81,15 +69,7 @@ class Watch:
         # A task that is still running does not belong to the function, which has not awaited it.
         for task, line in self._task_writes:
             if task.done():
-                _warn(_WRITE, line)
-        for address, line in self._reads.items():
-            if _is_overwritten_blindly(self._tx, address):
-                _warn(_READ, line)
-
-    def note_read(self, client: OpIds, address: bytes) -> None:
-        """Record that a client reads the current value of a key."""
-        if self._applies_to(client) and address not in self._tx._written:
-            self._reads.setdefault(address, _application_line())
+                _warn(line)
 
     def note_commit(self, client: OpIds, tx: _Transaction) -> None:
         """Warn of a commit that a client is about to send, or keep it for the function's end."""
@@ -97,7 +77,7 @@ class Watch:
             return
         task = _current_task()
         if task is None or task is self._task:
-            _warn(_WRITE, None)
+            _warn(None)
         else:
             self._task_writes.append((task, _application_line()))
 
@@ -106,29 +86,12 @@ class Watch:
         return self._is_running and client is self._client and self._tx._is_unfinished()
 
 
-def _is_overwritten_blindly(tx: _Transaction, address: bytes) -> bool:
-    """Return whether a transaction puts or deletes a key, and no condition covers that key."""
-    if tx._written.get(address, codec.UNKNOWN) == codec.UNKNOWN:
-        return False  # `increment` and `create` cannot lose an update.
-    names = state.GetRequest.FromString(address)
-    agent = names.namespace, names.agent_id
-    conditions = state.CommitRequest.FromString(b"".join([*tx._preconditions, *tx._ranges]))
-    for condition in conditions.preconditions:
-        is_about_key = condition.key in (names.key, "") and not condition.HasField("lease")
-        if is_about_key and (condition.namespace, condition.agent_id) == agent:
-            return False
-    return not any(
-        (each.namespace, each.agent_id) == agent and names.key.startswith(each.prefix)
-        for each in conditions.ranges
-    )
-
-
-def _warn(message: str, line: _Line | None) -> None:
+def _warn(line: _Line | None) -> None:
     """Warn at a line, or else at the application's line that led here."""
     if line := line or _application_line():
-        line.warn(message)
+        line.warn(_WRITE)
     else:
-        warnings.warn(message, OutsideTransactionWarning, stacklevel=1)
+        warnings.warn(_WRITE, OutsideTransactionWarning, stacklevel=1)
 
 
 def _application_line() -> _Line | None:

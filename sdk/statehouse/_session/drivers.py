@@ -9,12 +9,14 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
+from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar, TypeVarTuple
 
 from statehouse._session.ids import OpIds
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
+from statehouse._session.watches import AsyncWatch, Watch, WatchStart
 from statehouse._shared import cleanup
 from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.extras import requires_extra
@@ -112,6 +114,12 @@ class BlockingSession(Session):
             return
         finally:
             run_inline(batches.aclose())
+
+    def open_watch(self, items: Watch[Result], start: WatchStart | None) -> Watch[Result]:
+        """Return a watch, once it knows where it starts."""
+        if start is not None:
+            self.run(start.learn)
+        return items
 
     def repeat(
         self,
@@ -280,6 +288,21 @@ class AsyncSession(Session):
         """Yield the items of the batches that `call(session, *arguments)` yields."""
         self._check_loop()
         return _flatten(call(self, *arguments))
+
+    def open_watch(
+        self, items: AsyncGenerator[Result, None], start: WatchStart | None
+    ) -> AsyncWatch[Result]:
+        """Return a watch, which learns in the background where it starts. Commits wait for that."""
+        if start is None:
+            return AsyncWatch(items)
+        self.watch_starts.add(start)
+        stop_learning = self.repeat(0, start.learn)
+
+        def abandon() -> None:
+            stop_learning()
+            self.watch_starts.discard(start)
+
+        return AsyncWatch(items, partial(self.run, start.commit_ts), abandon)
 
     def repeat(
         self,

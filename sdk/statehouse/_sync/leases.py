@@ -14,13 +14,13 @@ from typing import Self, Unpack
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import limits
-from statehouse._calls import leases, reads
+from statehouse._calls import lease_blocks, leases, reads
 from statehouse._calls.scope import Scope
 from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import BlockingSession
 from statehouse._sync.group import Group
 from statehouse._wire.requests import checked_name, checked_us, checked_wait_s
-from statehouse.errors import InvalidRequestError, StatehouseError
+from statehouse.errors import InvalidRequestError, LeaseLostError, StaleOwnerError, StatehouseError
 from statehouse.models.events import MetadataFields
 from statehouse.models.history import ReadOptions
 from statehouse.models.leases import HeldLease, LeaseHolder
@@ -30,8 +30,9 @@ class Lease(HeldLease):
     """A distributed lock with a TTL, created by `Statehouse.lease`.
 
     Use it as a context manager to acquire and release it. While it is held, it is renewed in the
-    background three times per TTL. Holding it does not by itself protect writes: call
-    `tx.require(lease)`, and send `token` to external services.
+    background three times per TTL. In its block, every commit of the client that writes to the
+    lease's agent requires the lease. Elsewhere call `tx.require(lease)`, and send `token` to
+    external services.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Lease(HeldLease):
         self._stop_renewing: Callable[[], object] | None = None
         self._release: leases.Release | None = None
         """The release of the latest acquisition, once that has been asked for."""
+        self._block: lease_blocks.Block | None = None
 
     def acquire(self) -> None:
         """Acquire the lease, waiting up to its timeout for another holder.
@@ -76,6 +78,8 @@ class Lease(HeldLease):
             if self.commit_ts and self._stop_renewing is None:
                 self._release_in_background()
             raise
+        if self._block is not None:
+            self._block.is_released = False
 
     def _acquire(self, together_with: BaseTransaction | None) -> None:
         self._release = self._stop_renewing = None
@@ -92,6 +96,8 @@ class Lease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
+        if self._block is not None:
+            self._block.is_released = True
         if not self.commit_ts:
             self._report_end()
             return
@@ -123,11 +129,22 @@ class Lease(HeldLease):
 
     def __enter__(self) -> Self:
         self.acquire()
+        if self.name:  # A claim is fenced by its own client.
+            self._block = lease_blocks.Block(self._session.op_ids, self)
+            self._block.enter()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
+        if self._block is not None:
+            self._block.leave()
         try:
             self.release()
+        except (LeaseLostError, StaleOwnerError) as lost:
+            if error is None:
+                raise type(lost)(
+                    f"{self} had expired or been revoked when its block ended. What the block has"
+                    " committed stays, so read the state before you repeat its work"
+                ) from None
         except StatehouseError:
             # Do not mask the exception that ended the block.
             if error is None:

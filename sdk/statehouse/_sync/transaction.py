@@ -40,6 +40,9 @@ class Transaction(BaseTransaction):
         ```
     """
 
+    _is_applications = False
+    """Whether the application's code runs in its block, and may read through the client."""
+
     def __init__(
         self,
         session: BlockingSession,
@@ -293,9 +296,13 @@ class Transaction(BaseTransaction):
         return self._session.run(self._commit)
 
     def __enter__(self) -> Self:
+        if self._is_applications:
+            self._outside_reads().enter(self._session.op_ids)
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
+        if self._outside is not None:
+            self._outside.leave()
         if error is not None:
             self._abort_on_error()
         elif self._is_unfinished():

@@ -2,7 +2,7 @@
 
 import inspect
 import traceback
-from typing import Final
+from typing import Any, Final
 
 _PUBLIC_PACKAGES: Final = ("statehouse._async.", "statehouse._sync.", "statehouse.integrations.")
 _PRECONDITION_ADVICE: Final = "; a precondition belongs to a transaction's write, such as tx.put()"
@@ -10,6 +10,15 @@ _ADVICE: Final = {
     "namespace": "; use with_options(namespace=...)",
     **dict.fromkeys(("if_version", "if_absent", "if_unchanged_since"), _PRECONDITION_ADVICE),
 }
+
+
+class _Omitted:
+    def __repr__(self) -> str:
+        return "<omitted>"
+
+
+OMITTED: Final[Any] = _Omitted()
+"""The default of an argument for which None is most likely a value that was not found."""
 
 
 def unknown_option_error(name: str) -> TypeError:

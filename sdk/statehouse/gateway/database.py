@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, config
 from statehouse._transport import probes
 from statehouse._transport.token_screen import TokenScreen
+from statehouse._values.options import OMITTED
 from statehouse.errors import HistoryReplacedError
 from statehouse.gateway.callers import Callers, is_token
 
@@ -68,7 +69,7 @@ class Database:
             namespace,
             timeout_s,
             credentials=self._credentials,
-            token=token,
+            token=OMITTED if token is None else token,
             tracing=False,
             search_cache_bytes=self._cache_bytes(token),
         )

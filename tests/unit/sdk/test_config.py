@@ -74,6 +74,24 @@ def test_the_ca_file_of_a_token_is_reloaded(tmp_path):
     assert secrets_of(credentials.renewed()) == ("new CA", "", "", "mine")
 
 
+def test_a_missing_token_does_not_fall_back_to_the_programs_own(tmp_path, monkeypatch):
+    file = tmp_path / "admin.toml"
+    file.write_text('url = "db:1"\nca = "CA"\ntoken = "admin"')
+    Statehouse("db:1", token=None).close()
+    with pytest.raises(InvalidRequestError, match="token is None"):
+        Statehouse(credentials=file, token=None)
+    for environment in (
+        {"STATEHOUSE_CREDENTIALS": str(file)},
+        {"STATEHOUSE_TOKEN": "admin", "STATEHOUSE_CA": "-----BEGIN"},
+    ):
+        with monkeypatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, value)
+            with pytest.raises(InvalidRequestError, match="token is None"):
+                Statehouse(token=None)
+            Statehouse().close()
+
+
 def test_token_argument_replaces_every_other_identity(tmp_path):
     file = tmp_path / "admin.toml"
     file.write_text('url = "db:1"\nca = "CA"\ncertificate = "C"\nkey = "K"\ntoken = "admin"')

@@ -61,7 +61,7 @@ class Lifetimes:
         end_ts = removed_at - 1 if removed_at else None
         names = self._namespace, writer, record.key
         for row in self._view.versions(*names, record.commit_ts + 1, end_ts):
-            if row is not None and not (row.attached or row.record.trimmed):
+            if row is not None and not row.attached:
                 is_expiry = self._action(writer, row.record).action == Action.EXPIRE
                 return is_expiry or row.record.committed_at_us + ttl_us <= now_us
             yield

@@ -1,0 +1,109 @@
+"""What a lease's block fences, and what it spares. `test_scopes.py` tries every method in one."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from statehouse import AsyncStatehouse, LeaseLostError, Statehouse
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def other(cluster):
+    with Statehouse(cluster.endpoints) as other:
+        yield other
+
+
+def lost_at_the_end():
+    return pytest.raises(LeaseLostError, match="What the block has committed stays")
+
+
+def test_a_former_holder_cannot_overwrite_its_successor(client, other, agent_id):
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        client.put(agent_id, "route", "north")
+        other.leases.revoke(agent_id, "map")
+        with other.lease(agent_id, "map"):
+            other.put(agent_id, "map", "new")
+            with pytest.raises(LeaseLostError):
+                client.with_options(stale=True).put(agent_id, "map", "stale")
+    assert [record.value for record in client.scan_prefix(agent_id, "")] == ["new", "north"]
+
+
+def test_a_transaction_that_also_writes_another_agent_is_fenced_whole(client, other, agent_id):
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        other.leases.revoke(agent_id, "map")
+        tx = client.begin_transaction()
+        tx.put(f"{agent_id}-log", "entry", 1)
+        tx.put(agent_id, "map", "stale")
+        with pytest.raises(LeaseLostError):
+            tx.commit()
+        client.with_options(namespace=agent_id).put(agent_id, "map", "a namesake")
+    assert client.get(f"{agent_id}-log", "entry") is None
+
+
+def test_an_effect_that_has_begun_records_its_outcome(client, other, agent_id):
+    def charge():
+        other.leases.revoke(agent_id, "map")
+        return "receipt"
+
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        client.effect(agent_id, "run", "charge", charge)
+    assert client.effect(agent_id, "run", "charge", pytest.fail) == "receipt"
+
+
+def test_a_release_ends_the_fence_and_acquiring_again_renews_it(client, other, agent_id):
+    with lost_at_the_end(), client.lease(agent_id, "map") as lease:
+        lease.release()
+        client.put(agent_id, "map", "unlocked")
+        lease.acquire()
+        client.put(agent_id, "map", "locked")
+        other.leases.revoke(agent_id, "map")
+        with pytest.raises(LeaseLostError):
+            client.put(agent_id, "map", "stale")
+    client.put(agent_id, "map", "afterwards")
+
+
+def test_a_block_can_remove_its_agent(client, agent_id):
+    client.put(agent_id, "map", "old")
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        client.remove_agent(agent_id)
+    assert client.list_keys(agent_id) == []
+
+
+def test_another_thread_is_spared(client, other, agent_id):
+    with ThreadPoolExecutor(1) as requests:
+        requests.submit(client.health).result()
+        with lost_at_the_end(), client.lease(agent_id, "map"):
+            other.leases.revoke(agent_id, "map")
+            requests.submit(client.put, agent_id, "note", True).result()
+    assert client.get(agent_id, "note")
+
+
+def test_the_blocks_tasks_are_fenced_until_it_ends_and_others_never(cluster, other, agent_id):
+    async def main(client):
+        async def write(key, signal):
+            await signal.wait()
+            await client.put(agent_id, key, True)
+
+        is_lost, has_ended = asyncio.Event(), asyncio.Event()
+        unrelated = asyncio.create_task(write("unrelated", is_lost))
+        with lost_at_the_end():
+            async with client.lease(agent_id, "map"):
+                later = asyncio.create_task(write("later", has_ended))
+                other.leases.revoke(agent_id, "map")
+                is_lost.set()
+                await unrelated
+                with pytest.raises(LeaseLostError):
+                    await asyncio.gather(write("own", is_lost))
+        has_ended.set()
+        await later
+        await client.close()
+
+    asyncio.run(main(AsyncStatehouse(cluster.endpoints)))
+    assert other.list_keys(agent_id) == ["later", "unrelated"]
