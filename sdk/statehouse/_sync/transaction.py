@@ -248,7 +248,8 @@ class Transaction(BaseTransaction):
     ) -> list[SearchHit]:
         """Search the transaction's snapshot, without its own writes, as the client's `search` does.
 
-        The hits appear in `explain`. They are not preconditions: `get` a hit to make it one.
+        The hits appear in `explain`. One that the transaction then puts or deletes must be
+        unchanged at the commit. To require that of another hit, `get` it.
 
         Args:
             agent_id: The agent.
