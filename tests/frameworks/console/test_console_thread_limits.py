@@ -150,7 +150,7 @@ def test_a_thread_leads_to_all_its_users_and_metadata(client, page, rest):
         run(client, reply, user_id=user, **names)
     thread = rest(page("/threads"), "and 1 more user")
     assert "user_id dee" in text_of(thread)
-    assert set(re.findall(r"name\d\d", rest(thread, "and 1 more name"))) == set(names)
+    assert set(re.findall(r"name\d\d", rest(thread, "and more labels"))) == set(names)
 
 
 def test_a_steps_tokens_are_those_of_all_its_messages(client, page):

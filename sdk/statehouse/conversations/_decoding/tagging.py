@@ -108,10 +108,12 @@ class Labels:
     Attributes:
         metadata: The distinct values of each name, in the order in which they were given.
         tags: The distinct tags, in the same order.
+        is_partial: Whether it is known that there are more, for which the attributes had no room.
     """
 
     metadata: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     tags: tuple[str, ...] = ()
+    is_partial: bool = field(default=False, compare=False)
 
     @classmethod
     def of(cls, metadata: Iterable[Mapping[Any, Any]], tags: Iterable[Any] = ()) -> Self:

@@ -14,6 +14,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
 from statehouse.conversations._threads.threads import (
     find_threads,
+    labels_at,
     position_of,
     status_in,
     stored_labels,
@@ -81,20 +82,28 @@ async def first_message(
 
 
 @for_both_clients
-async def labels_of(client: AsyncStatehouse, agent_id: str, at: int) -> Labels:
-    """Return the metadata and tags that a thread is listed with, or none if it cannot be read."""
+async def labels_of(
+    client: AsyncStatehouse, agent_id: str, at: int, *, is_whole: bool = False
+) -> Labels:
+    """Return the metadata and tags that a thread is listed with, or none if it cannot be read.
+
+    With `is_whole`, those that overflow its attributes are included, which reads the whole thread.
+    """
+    is_partial = False
     try:
         attributes = await client.get_attributes(agent_id, at=at)
         if UNINDEXED in attributes:
             source = Source(client=client, agent_id=agent_id, commit_ts=at)
             labels = await stored_labels(source, attributes)
+        elif is_whole:
+            _, labels = await labels_at(client, agent_id, at, wanted=Labels())
         else:
-            labels = Labels.of_attributes(attributes)
+            labels, is_partial = Labels.of_attributes(attributes), OVERFLOW in attributes
     except UNREADABLE:
         return Labels()
     except PointOutOfRangeError:  # Nothing has been committed yet.
         return Labels()
-    return labels.redacted()
+    return replace(labels.redacted(), is_partial=is_partial)
 
 
 @for_both_clients
