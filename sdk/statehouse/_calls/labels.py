@@ -10,7 +10,12 @@ from statehouse.models.state import At
 
 
 async def set_label(
-    session: Session, tx: BaseTransaction, agent_id: str, name: str, at: At | None
+    session: Session,
+    tx: BaseTransaction,
+    agent_id: str,
+    name: str,
+    at: At | None,
+    if_version: int | None = None,
 ) -> int:
     """Set a label and return the commit_ts that it points to."""
     requests.checked_own_label(name)
@@ -20,7 +25,7 @@ async def set_label(
             f"label {name!r} would point to the empty state before the first commit; commit"
             " something first, or use commit 1 or later"
         )
-    tx.label(agent_id, name, point.commit_ts)
+    tx._buffer_system_change(agent_id, LabelChange(name, point.commit_ts), if_version=if_version)
     await committed(session, tx, f"label {name!r}", "set it again, which is idempotent")
     return point.commit_ts
 

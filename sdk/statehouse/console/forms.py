@@ -1,18 +1,130 @@
-"""Shared handling of the forms that write."""
+"""Shared handling of the forms that write.
+
+A confirmation applies what its page showed, or the page shows the new plan. Each form carries the
+commit at which its page was read (`shown_at`), and its commit uses that point in one of two ways:
+
+- It is *pinned* to it, where later writes can simply be left alone. A merge takes its source as it
+  was, and the erasure of a key covers the versions up to there. So a busy bot cannot block them.
+- It is *conditional* on it. The node rejects the commit if what it changes was written since, and
+  `submit` hands the page a `Draft` that is outdated, to be shown beside the new plan.
+"""
 
 import asyncio
-from typing import Any, Final
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
-from statehouse import InvalidRequestError
+import msgspec
+from starlette.responses import RedirectResponse, Response
+
+from statehouse import ConflictError, InvalidRequestError, StatehouseError
 from statehouse._values import codec
+from statehouse.console.formatting import number_in
 from statehouse.console.request_context import RequestContext
-from statehouse.errors import PointOutOfRangeError
+from statehouse.errors import Conflict, PointOutOfRangeError
 
 FORM_BYTES_MAX: Final = 4 * 1024 * 1024
 """Enough for a typical value of the maximum size after percent-encoding."""
 FIELDS_MAX: Final = 4096
 VISIBILITY_TIMEOUT_S: Final = 1.0
+ROWS_SHOWN: Final = 200
+"""How many keys of a plan are listed."""
+
+Form = dict[str, str]
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """What a person has entered, and why it was not applied. Empty when a form is first opened.
+
+    Attributes:
+        form: The submitted fields.
+        error: Why nothing was written, or "" if only a preview was asked for.
+        is_outdated: Whether that is because something has changed since the page was read.
+        conflicts: The conditions that have failed then, if the node has rejected a commit.
+    """
+
+    form: Form = field(default_factory=dict)
+    error: str = ""
+    is_outdated: bool = False
+    conflicts: tuple[Conflict, ...] = ()
+
+    @property
+    def status(self) -> int:
+        """The HTTP status of the page that shows it."""
+        return 409 if self.error else 200
+
+
+async def submit(
+    context: RequestContext, apply: Callable[[RequestContext, Form], Awaitable[Response | None]]
+) -> Response | Draft:
+    """Apply a posted form, and return the page that follows, or else what to show in the form.
+
+    Args:
+        context: The request. Unless it is a POST, the result is an empty draft.
+        apply: Commits, and returns the page that follows, or None if the form only asks for a
+            preview. It raises ConflictError if the plan is no longer the one that was shown.
+    """
+    if context.request.method != "POST":
+        return Draft()
+    form: Form = {}
+    try:
+        form = await read_form(context)
+        return await apply(context, form) or Draft(form)
+    except ConflictError as rejection:
+        return Draft(form, str(rejection), is_outdated=True, conflicts=rejection.conflicts)
+    except StatehouseError as rejection:
+        return Draft(form, str(rejection))
+
+
+async def preview(
+    context: RequestContext, read: Callable[[], Awaitable[dict[str, Any]]]
+) -> dict[str, Any]:
+    """Return the variables of a plan, with its `served_at`. If it cannot be read, say why.
+
+    The form is still shown then, so that it keeps its input, but it confirms nothing.
+    """
+    if not context.console.nodes.has_quorum:  # Reading would block until it times out.
+        return {"served_at": 0, "failure": "the cluster has no quorum, so there is no preview"}
+    try:
+        return {"failure": ""} | await read()
+    except StatehouseError as failure:
+        return {"served_at": 0, "failure": str(failure)}
+
+
+def shown_at(form: Form) -> int:
+    """Return the commit at which a form's page was read. Raises InvalidRequestError without one."""
+    commit_ts = number_in(form.get("served_at", ""))
+    if not commit_ts:
+        raise InvalidRequestError("the form had no preview, so nothing was written; check this one")
+    return commit_ts
+
+
+def shown_version(form: Form) -> int:
+    """Return the version of the key that a form showed, or 0 if it had never been written."""
+    version = number_in(form.get("version", ""))
+    if version is None:
+        raise InvalidRequestError("the form has no version to compare with; open it again")
+    return version
+
+
+def json_in(form: Form, name: str, kind: type[T]) -> T | None:
+    """Parse a hidden field that has JSON of some type. Returns None if the form has none."""
+    if name not in form:
+        return None
+    try:
+        return msgspec.convert(json.loads(form[name]), kind)
+    except (ValueError, RecursionError, msgspec.ValidationError):
+        raise InvalidRequestError("the form cannot be read; open it again") from None
+
+
+def digest(shown: object) -> str:
+    """Return a short text by which a form can say what it showed."""
+    return sha256(repr(shown).encode(errors="surrogatepass")).hexdigest()
 
 
 async def read_form(context: RequestContext, fields_max: int = FIELDS_MAX) -> dict[str, str]:
@@ -56,6 +168,12 @@ def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
         raise InvalidRequestError("a reason is required; it is recorded with the commit")
     actor = context.console.user or form.get("actor", "").strip() or context.console.actor
     return {"actor": actor, "reason": form["reason"].strip()}
+
+
+async def redirect(context: RequestContext, commit_ts: int | None, address: str) -> Response:
+    """Return a redirect to a page that shows the result of a commit."""
+    await wait_until_visible(context, commit_ts)
+    return RedirectResponse(address, 303)
 
 
 async def wait_until_visible(context: RequestContext, commit_ts: int | None) -> None:

@@ -7,6 +7,7 @@ from statehouse import AsyncStatehouse
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
+from statehouse.forgetting._customer.erasing import erase_versions
 from statehouse.forgetting._customer.model import (
     RUNNING_TURNS,
     Address,
@@ -62,6 +63,7 @@ async def erase(
     progress: ProgressCallback,
     *,
     wait_s: float,
+    shown_at: int = 0,
     **metadata: Any,
 ) -> MemoryErasure:
     """Erase a memory, then the recorded requests of its readers, and wait once for the disks.
@@ -71,6 +73,7 @@ async def erase(
         memory: An item of the LangGraph store.
         progress: Receives the current step.
         wait_s: How long to wait for all members to clear their disks.
+        shown_at: The last commit before a preview that was confirmed, if any. Later versions stay.
         **metadata: Stored with each erasure, and never erased.
 
     Raises:
@@ -81,14 +84,18 @@ async def erase(
     def show(status: ErasureStatus) -> None:
         progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
+    async def erase_memory(wait_s: float) -> ErasureStatus:
+        if shown_at:
+            return await erase_versions(client, memory, shown_at, metadata, wait_s=wait_s)
+        return await client.erase(**arguments, timeout=wait_s, on_progress=show if wait_s else None)
+
     client = client.with_options(stale=False)
     arguments = memory.erase_scope() | metadata
     result = await _noting_unreadable_threads(client, RecordedRequests())
     if not await requests.has_recorded(client):
-        status = await client.erase(**arguments, timeout=wait_s, on_progress=show)
-        return MemoryErasure(status, result)
+        return MemoryErasure(await erase_memory(wait_s), result)
 
-    status = await client.erase(**arguments, timeout=0)
+    status = await erase_memory(wait_s=0)
     try:
         found = await requests.find(client, progress, erased=[memory])
         found = replace(found, is_incomplete=found.is_incomplete or result.is_incomplete)

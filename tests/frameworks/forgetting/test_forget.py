@@ -121,6 +121,10 @@ def forget_now(client, request=U1, progress=ignore, confirmed=None, wait_s=0):
     return forget(client, request, NOW, progress, confirmed=confirmed, **options)
 
 
+def choices_in(page):
+    return [list(names) for names in json.loads(fields_in(page)["choices"])]
+
+
 def gaps_in(report):
     return {gap["kind"]: gap["names"] for gap in report["gaps"]}
 
@@ -1068,7 +1072,7 @@ def test_the_console_previews_erases_and_reports(url, client):
         page = get(browser, form)
         assert "1 item with all history thread <b>mine" in text_of(page)
         fields = fields_in(page) | {"checks": f"{EMAIL}\r\n", "decision-0": "erase"}
-        assert json.loads(fields["choices"]) == ["memories/<script>u%2F1", "tips/<i>tip"]
+        assert choices_in(page) == [["memories/<script>u%2F1/note"], ["tips/<i>tip"]]
         assert submit(browser, form, **fields).status == 409
         assert submit(browser, form, **fields, understood="on", reason=EMAIL).status == 409
         assert "2 items with all" in text_of(submit(browser, form, **fields, preview="1").text)
@@ -1088,7 +1092,8 @@ def test_the_console_previews_erases_and_reports(url, client):
         assert "Searched all history: not found." in result
 
         client.put(EMAIL, "key", 1)
-        result = submit(browser, form, checks=EMAIL, understood="on").text
+        fields = fields_in(get(browser, form))
+        result = submit(browser, form, **fields, checks=EMAIL, understood="on").text
         assert f"{EMAIL} Text 1 is in its name" in text_of(result)
         assert link_in(result, "example.com") is None
     assert threads_in(client) == ["theirs"]
@@ -1113,10 +1118,11 @@ def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
         result = text_of(submit(browser, form, **fields_in(page), **accepted).text)
         assert "Erased, but not checked" in result
         nobody = form.replace("user_id=u1", "user_id=u7")
-        assert "Nothing found" in text_of(submit(browser, nobody, **accepted).text)
+        fields = fields_in(get(browser, nobody)) | accepted
+        assert "Nothing found" in text_of(submit(browser, nobody, **fields).text)
 
         page = submit(browser, form, checks=EMAIL, preview="1").text
-        assert json.loads(fields_in(page)["choices"]) == ["chat/imported"]
+        assert choices_in(page) == [["chat/imported"]]
         fields = fields_in(page) | accepted | {"checks": EMAIL, "decision-0": "erase"}
         result = text_of(submit(browser, form, **fields).text)
         assert "Complete All that" in result

@@ -1,20 +1,22 @@
 """The Memories page, and the form that edits, restores or deletes one."""
 
-from hashlib import sha256
+from contextlib import suppress
 from typing import Final
 
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import Response
 
-from statehouse import ConflictError, InvalidRequestError, StatehouseError
+from statehouse import ConflictError, InvalidRequestError, NotFoundError, StateResult
 from statehouse import _memories as memories
-from statehouse.console import formatting, totals
-from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
+from statehouse.console import formatting, forms, totals
+from statehouse.console.forms import Form
 from statehouse.console.queries import PREVIEW_BYTES
 from statehouse.console.request_context import RequestContext
+from statehouse.errors import TrimmedError
 from statehouse.integrations.langgraph._format.store_layout import parse_namespace
 
 ROWS_PER_PAGE: Final = 100
-_ACTIONS: Final = ("edit", "restore", "delete")
+ACTIONS: Final = ("edit", "restore", "delete")
+_OUTDATED: Final = "the memory has changed since you opened this form, so nothing was written"
 
 
 async def show(context: RequestContext) -> Response:
@@ -46,76 +48,91 @@ async def show(context: RequestContext) -> Response:
 async def repair(context: RequestContext) -> Response:
     """Preview a repair. If the form confirms that preview, commit it and list the readers."""
     action = context.text("do")
-    if action not in _ACTIONS:
+    if action not in ACTIONS:
         raise InvalidRequestError("there is no such form; start from a memory's page")
-    form: dict[str, str] = {}
-    error = ""
-    plan = None
-    if context.request.method == "POST":
-        try:
-            form = await read_form(context)
-            plan = await _plan(context, form)
-            if action != "edit" or _is_previewed(form):
-                return await _commit(context, plan, form)
-        except ConflictError:
-            error = "The memory has changed since the preview, so nothing was written. Check again."
-            plan = await _plan(context, form)
-        except StatehouseError as rejection:
-            error = str(rejection)
-    is_previewed = action != "edit" or (plan is not None and "value" in form)
-    plan = plan or await _plan(context, {})
+    draft = await forms.submit(context, _apply)
+    if isinstance(draft, Response):
+        return draft
+    form = draft.form
+    try:
+        plan, is_previewed = await _plan_to_show(context, form)
+    except NotFoundError as error:
+        if "value" not in form:
+            raise
+        return context.page("repair_lost.html", status=409, error=str(error), value=form["value"])
     await context.permissions.load(context.client, [plan.agent_id])
     value = form.get("value") or formatting.text(plan.current.value)
     return context.page(
         "repair.html",
-        status=409 if error else 200,
+        status=draft.status,
         action=action,
-        before=context.number("before"),
-        error=error,
-        form=form,
+        draft=draft,
         is_editable="value" in form or _is_editable(plan, value),
+        opened=await _opened(context, form) if draft.is_outdated else None,
         plan=plan,
         previewed=_digest(value) if is_previewed else "",
+        started_from=_started_from(context, form) or plan.current.version,
         value=value,
     )
 
 
-async def _plan(context: RequestContext, form: dict[str, str]) -> memories.Repair:
+async def _apply(context: RequestContext, form: Form) -> Response | None:
+    plan = await _plan(context, form)
+    version, served_at = forms.shown_version(form), forms.shown_at(form)
+    if plan.current.version != version or plan.current.commit_ts > served_at:
+        raise ConflictError(_OUTDATED)
+    if context.text("do") == "edit" and form.get("previewed") != _digest(form["value"]):
+        return None
+    try:
+        commit_ts = await memories.commit(
+            context.client, plan, (version, served_at), **forms.metadata(context, form)
+        )
+    except ConflictError as error:
+        raise ConflictError(_OUTDATED, error.conflicts) from None
+    address = {"id": plan.agent_id, "key": plan.current.key}
+    if not plan.current.exists:
+        return await forms.redirect(context, commit_ts, context.link("key", **address))
+    readers = context.link("impact", **address, version=_started_from(context, form) or version)
+    return await forms.redirect(context, commit_ts, readers)
+
+
+async def _plan(context: RequestContext, form: Form) -> memories.Repair:
     client, address = context.client, (context.text("id"), context.text("key"))
     if context.text("do") == "restore":
         version, before = context.number("from") or None, context.number("before") or None
         return await memories.plan_restore(client, address, version, before)
     if context.text("do") == "delete":
         return await memories.plan_delete(client, address)
-    # An empty object stands in until the user has entered a value. It is never previewed.
-    value = parsed_value(form.get("value", "")) if form else {}
-    return await memories.plan_edit(client, address, value)
+    return await memories.plan_edit(client, address, forms.parsed_value(form.get("value", "")))
 
 
-async def _commit(context: RequestContext, plan: memories.Repair, form: dict[str, str]) -> Response:
-    version, served_at = (
-        formatting.number_in(form.get(name, "")) for name in ("version", "served_at")
-    )
-    if not version or not served_at:
-        raise InvalidRequestError("the form has no version to compare with; open it again")
-    commit_ts = await memories.commit(
-        context.client, plan, (version, served_at), **metadata(context, form)
-    )
-    await wait_until_visible(context, commit_ts)
-    address = {"id": plan.agent_id, "key": plan.current.key}
-    if not plan.current.exists:
-        return RedirectResponse(context.link("key", **address), 303)
-    bad_version = context.number("before") or version
-    return RedirectResponse(context.link("impact", **address, version=bad_version), 303)
+async def _plan_to_show(context: RequestContext, form: Form) -> tuple[memories.Repair, bool]:
+    """Return the plan, and whether it has the new value. Otherwise an empty object stands in."""
+    try:
+        return await _plan(context, form), True
+    except InvalidRequestError:
+        if context.text("do") != "edit":
+            raise
+    return await _plan(context, {"value": "{}"}), False
+
+
+def _started_from(context: RequestContext, form: Form) -> int | None:
+    """Return the version that the person found wrong, whose readers may have been misled."""
+    return context.number("before") or formatting.number_in(form.get("started_from", ""))
+
+
+async def _opened(context: RequestContext, form: Form) -> StateResult | None:
+    """Return the version that a form showed, unless that is gone."""
+    with suppress(NotFoundError, TrimmedError):
+        address = context.text("id"), context.text("key")
+        record = await context.client.get_state(*address, version=forms.shown_version(form))
+        return record if record.exists else None
+    return None
 
 
 def _is_editable(plan: memories.Repair, text: str) -> bool:
     return not isinstance(plan.current.value, bytes) and len(text) <= formatting.TEXT_LENGTH_MAX
 
 
-def _is_previewed(form: dict[str, str]) -> bool:
-    return "value" in form and form.get("previewed") == _digest(form["value"])
-
-
 def _digest(text: str) -> str:
-    return sha256(text.replace("\r\n", "\n").strip().encode(errors="surrogatepass")).hexdigest()
+    return forms.digest(text.replace("\r\n", "\n").strip())

@@ -176,7 +176,8 @@ def _as_file(finished: Trace, *, as_json: bool) -> Response:
     if as_json:
         name, media_type, text = "trace.json", "application/json", formatting.text(trace.to_dict())
     else:
-        name, media_type, text = _csv_name(trace), "text/csv", trace.to_csv()
+        # Without a byte order mark, Excel decodes the file in the system's legacy code page.
+        name, media_type, text = _csv_name(trace), "text/csv", "\ufeff" + trace.to_csv()
     headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
     return Response(text.encode(errors="backslashreplace"), 200, headers, media_type)
 

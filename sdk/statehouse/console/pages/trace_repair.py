@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, cast
 
 from starlette.responses import Response
 
-from statehouse import StatehouseError, provenance
+from statehouse import InvalidRequestError, StatehouseError, provenance
 from statehouse.console import formatting
 from statehouse.console.forms import FORM_BYTES_MAX, metadata, read_form
 from statehouse.console.investigations import Investigation, Preview, Repair
@@ -15,6 +15,8 @@ from statehouse.console.request_context import RequestContext
 from statehouse.provenance import Change, DistinctChange, RepairPlan
 from statehouse.provenance._repair.repair import Action
 
+ACTIONS: Final = ("", "check", "csv", "revert")
+"""The values of the parameter `do`. Without one, the form previews or applies a repair."""
 _FIELDS_MAX: Final = 100_000
 _EDITABLE_BYTES_MAX: Final = FORM_BYTES_MAX // 4
 """Texts beyond this total are only shown. Encoding a form can triple their size."""
@@ -30,6 +32,8 @@ class _Choices(NamedTuple):
 async def repair(context: RequestContext) -> Response:
     """Preview, apply or revert a repair, trace and search again, or prepare the full CSV."""
     investigation, action = trace_page.find(context), context.text("do")
+    if action not in ACTIONS:
+        raise InvalidRequestError("there is no such form; start from the trace's page")
     if context.request.method != "POST":
         return trace_page.redirect(context, investigation)
     form = {} if action in ("check", "csv") else await read_form(context, _FIELDS_MAX)

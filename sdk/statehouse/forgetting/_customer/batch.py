@@ -29,6 +29,7 @@ class Job:
         reason: Stored with each erasure, and never erased.
         confirmed: The names of the items that the operator saw. No others are erased, except their
             forks. None stands for all that is selected.
+        shown_at: The `examined_at` of the preview that the operator saw, or 0.
         report: The latest plan, and in the end the result.
         found: Where the last search found the request's texts.
         attempt: What this call has erased.
@@ -42,6 +43,7 @@ class Job:
     actor: str = ""
     reason: str = ""
     confirmed: Collection[str] | None = None
+    shown_at: int = 0
     report: Report = field(init=False)
     found: SearchResult = field(default_factory=SearchResult)
     attempt: Attempt = field(default_factory=Attempt)

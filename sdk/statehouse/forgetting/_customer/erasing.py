@@ -13,6 +13,8 @@ keeps changing is therefore treated differently, but is still never erased unexa
   be cut like that, because its later checkpoints build on the earlier ones.
 - A thread in an agent with other keys is never claimed, since that would stop the application's own
   writers. From then on only its own keys must be unchanged.
+
+If the operator has confirmed a preview, a memory loses only the versions up to that preview.
 """
 
 from collections import Counter
@@ -77,11 +79,14 @@ class Eraser:
         attempt: Attempt,
         metadata: dict[str, Any],
         progress: ProgressCallback,
+        *,
+        shown_at: int = 0,
     ) -> None:
         self._client = client
         self._attempt = attempt
         self._metadata = metadata
         self._progress = progress
+        self._shown_at = shown_at
         self._conflicts: Counter[Address] = Counter()
         self._changed_agents: set[str] = set()
         """The agents whose changes caused the latest conflict."""
@@ -153,24 +158,19 @@ class Eraser:
             return await self._client.erase(**address.erase_scope(), timeout=0, **metadata)
         if address.is_thread_only:
             return await self._commit_only_thread(item, examined_at, is_busy=is_busy)
+        if self._shown_at and (address.is_in_store or address.key):
+            examined_at, is_busy = min(self._shown_at, examined_at), True
         if address.is_in_store and address.prefix:
             examined_at = await self._unwritten_through(address, examined_at)
-        try:
-            return await erase_examined(
-                self._client,
-                address.agent_id,
-                ErasureChange(address.key, address.prefix, 0),
-                examined_at=examined_at,
-                remove=_is_removed(item),
-                metadata=metadata,
-            )
-        except ConflictError:
-            if _is_removed(item) or not is_busy:
-                raise
-        # A memory that keeps changing loses only the versions that the plan examined.
-        before = examined_at + 1
-        return await self._client.erase(
-            **address.erase_scope(), before=before, timeout=0, **metadata
+        if is_busy and not _is_removed(item):
+            return await erase_versions(self._client, address, examined_at, metadata)
+        return await erase_examined(
+            self._client,
+            address.agent_id,
+            ErasureChange(address.key, address.prefix, 0),
+            examined_at=examined_at,
+            remove=_is_removed(item),
+            metadata=metadata,
         )
 
     async def _commit_only_thread(
@@ -228,6 +228,29 @@ class Eraser:
         with suppress(StatehouseError):
             await claim.acquire()
             self._claims[agent_id] = claim
+
+
+async def erase_versions(
+    client: AsyncStatehouse,
+    address: Address,
+    examined_at: int,
+    metadata: dict[str, Any],
+    *,
+    wait_s: float = 0,
+) -> ErasureStatus:
+    """Erase a key or a memory. If it was written after `examined_at`, leave those versions."""
+    with suppress(ConflictError):
+        return await erase_examined(
+            client,
+            address.agent_id,
+            ErasureChange(address.key, address.prefix, 0),
+            examined_at=examined_at,
+            remove=False,
+            metadata=metadata,
+            wait_s=wait_s,
+        )
+    before = examined_at + 1
+    return await client.erase(**address.erase_scope(), before=before, timeout=wait_s, **metadata)
 
 
 def _is_removed(item: Item) -> bool:

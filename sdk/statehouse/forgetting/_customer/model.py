@@ -41,6 +41,8 @@ REQUESTS_GROUP: Final = "recorded-requests"
 """The name that decides all proposals of recorded requests at once."""
 OWN_KEYS_GROUP: Final = "own-keys"
 """The name that decides all proposals of the application's own keys in LangGraph threads."""
+THREADS_GROUP: Final = "threads"
+"""The name that decides all threads that `Request.proposes_threads` proposes."""
 
 SEARCHED_CHARS_MAX: Final = 250
 """How much of a long id is searched for. That finds candidates, which are then compared exactly."""
@@ -84,6 +86,10 @@ class Request:
         keep: The names, groups or agents of the proposals that are declined, and shared threads.
         checks: Texts that must no longer occur. They are sent only to the node's search.
         accept: For each kind of `Gap`, how many unexamined places the operator accepts at most.
+        erase_shared: The names of single shared threads to erase, each with the `Item.why` that the
+            operator saw. One that is shared for another reason by now awaits a new decision.
+        proposes_threads: Whether the filter's threads are only proposed, because the operator has
+            named a memory namespace, and the filter was inferred from its name.
 
     Raises:
         InvalidRequestError: It selects nothing, or does not identify a customer.
@@ -96,6 +102,8 @@ class Request:
     keep: frozenset[str] = frozenset()
     checks: tuple[str, ...] = field(default=(), repr=False)
     accept: Mapping[str, int] = field(default_factory=dict)
+    erase_shared: Mapping[str, str] = field(default_factory=dict)
+    proposes_threads: bool = False
 
     def __post_init__(self) -> None:
         # A filter of only a framework, a status or a time would select every customer's threads.
@@ -328,7 +336,7 @@ class Item:
         state: `selected` if it is yet to be erased. `proposed` and `shared` await a decision.
         forks: The agents in which the same keys are erased with it.
         key_count: The keys that have a value at some point in history, also in those forks.
-        is_shared: Whether it was selected, but held back because it is someone else's too.
+        is_shared: Whether it is someone else's too, and so needs or has a decision of its own.
         other_writers: For a proposed memory, the other customers whose runs wrote it.
     """
 
@@ -650,6 +658,12 @@ class Report:
         Without a check, success shows only that the items which were found are erased.
         """
         return self.check is not None and not self.problems
+
+    @property
+    def covers_customer(self) -> bool:
+        """Whether it is about all of a customer's data, and not only about some memories."""
+        has_kept_thread = any(item.kind == "thread" for item in self.having("kept"))
+        return bool(self.request.filter) and not (self.request.proposes_threads and has_kept_thread)
 
     @property
     def check_summary(self) -> str:

@@ -31,6 +31,7 @@ from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
 from statehouse.forgetting._customer.model import (
     OWN_KEYS_GROUP,
+    THREADS_GROUP,
     UNREADABLE,
     Address,
     Coverage,
@@ -89,7 +90,7 @@ class Planner:
         self._unknown: list[str] = []
         self._shared_stores: list[str] = []
         self._taken_for_others: set[Address] = set()
-        self._has_thread_without_tenant = False
+        self._has_proposed_thread = False
 
         # The work that is left. An entry leaves its list when it is handled.
         self._new_proposals: list[Item] = []
@@ -133,8 +134,8 @@ class Planner:
                 self._note_unknown(shared_store_problem(agent_id))
         report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
         report = replace(report, written_by_others=self._names_taken_for_others())
-        # The customer may have only threads without a tenant, and the operator may keep them all.
-        if self._request.filter and not (report.has_thread or self._has_thread_without_tenant):
+        # The customer's threads may all be proposals, and the operator may keep them all.
+        if self._request.filter and not (report.has_thread or self._has_proposed_thread):
             return replace(report, may_be_mistyped=await self._may_be_mistyped(now))
         return report
 
@@ -150,9 +151,13 @@ class Planner:
         found = []
         for item in await self._threads.select(now):
             if await self._threads.missing_names(item.address.agent_id):
-                self._has_thread_without_tenant = True
+                self._has_proposed_thread = True
             elif item.kind == "agent" and await self._has_only_memory_files(item):
                 item = replace(item, state="selected", why="")
+            if self._request.proposes_threads and item.state == "selected":
+                self._has_proposed_thread = True
+                why = f"it has {self._request.filter}, after whom these memories are named"
+                item = replace(item, state="proposed", why=why, group=THREADS_GROUP)
             found.append(item)
         for name in self._request.memories:
             found += await self._named_memories(name)
@@ -331,9 +336,12 @@ class Planner:
         to_erase, own_keys = await self._without_own_keys(item, dry_run)
         if to_erase.address.is_thread_only and not why_shared:
             why_shared = await self._why_attributes_are_shared(to_erase)
+        is_accepted = bool(why_shared) and self._request.erase_shared.get(item.name) == why_shared
+        if is_accepted:
+            to_erase = replace(to_erase, why=why_shared, is_shared=True)
         if why_shared and item.name in self._request.keep:
             item = replace(item, state="kept", why=why_shared, is_shared=True)
-        elif why_shared and not self._request.include_shared:
+        elif why_shared and not (is_accepted or self._request.include_shared):
             item = replace(item, state="shared", why=why_shared, is_shared=True)
         else:
             if item.key_count:

@@ -133,6 +133,7 @@ async def forget(
     actor: str,
     reason: str,
     search: check.Search | None = None,
+    shown_at: int = 0,
 ) -> Report:
     """Erase what is selected, and read back what is left.
 
@@ -147,6 +148,8 @@ async def forget(
         actor: Stored with each erasure.
         reason: Stored with each erasure, and never erased.
         search: The one that the request's previews have used, if any.
+        shown_at: The `examined_at` of the preview that the operator saw, if any. Memories then
+            lose only the versions up to that commit.
 
     Raises:
         InvalidRequestError: As for `preview`, or the reason has a text to check.
@@ -154,7 +157,7 @@ async def forget(
             was erased until then. Repeating the request continues it.
     """
     request.check_reason(reason, actor)
-    job = Job(request, actor=actor, reason=reason, confirmed=confirmed)
+    job = Job(request, actor=actor, reason=reason, confirmed=confirmed, shown_at=shown_at)
     await Procedure(client, [job], now, progress, search=search).forget(wait_s=wait_s)
     return job.result()
 
@@ -286,7 +289,11 @@ class Procedure:
         if job.confirmed is not None:
             items = [item for item in items if item.name in job.confirmed]
         eraser = Eraser(
-            self._client, job.attempt, job.metadata, lambda step: progress(f"{ERASING} {step}")
+            self._client,
+            job.attempt,
+            job.metadata,
+            lambda step: progress(f"{ERASING} {step}"),
+            shown_at=job.shown_at,
         )
         try:
             while rest := await eraser.erase(items, examined_at=plan.examined_at):

@@ -36,7 +36,7 @@ it, or one of its forks, has had another user too. So a thread is erased without
 only if it certainly matches and is not shared, and its forks are then erased with it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -350,7 +350,7 @@ class ThreadSelector:
         for name in [*user_names(values), *identifying_conditions(self._filter)]:
             ids = sorted(value for value in values.get(name, ()) if value)
             if len(ids) > 1:
-                return f"{name} has been {' and '.join(ids[:USERS_SHOWN_MAX])}"
+                return f"{name} has been {_first_few(ids)}"
 
         # Different ids under different names, such as user_id=42 and langfuse_user_id=ada, may be
         # one person or two. Only the operator knows, and says "one" by putting both in the filter.
@@ -364,14 +364,34 @@ class ThreadSelector:
         return ""
 
 
+async def user_among(client: AsyncStatehouse, labels: Sequence[str]) -> User | None:
+    """Return the user whose id is the last such label of a memory namespace, if any is an id."""
+
+    async def has_user(candidates: Sequence[str]) -> bool:
+        ids = [attribute_value(label) for label in candidates]
+        where = dict.fromkeys(user_metadata(), ids)
+        return bool(await client.tooling.attribute_history(where, users=ids, limit=1))
+
+    labels = [label for label in labels if label.strip()]
+    if labels and await has_user(labels):
+        for label in reversed(labels):
+            if await has_user([label]):
+                return User(user_metadata()[0], label)
+    return None
+
+
 def describe_users(users: list[User]) -> str:
     """Name the first few users, as in `user_id=u1 and user_id=u2`."""
     if not users:
         return "no user"
-    names = [user.condition for user in users[:USERS_SHOWN_MAX]]
-    if len(users) > USERS_SHOWN_MAX:
-        names.append(f"{len(users) - USERS_SHOWN_MAX:,} more")
-    return " and ".join(names)
+    return _first_few([user.condition for user in users])
+
+
+def _first_few(names: list[str]) -> str:
+    shown = names[:USERS_SHOWN_MAX]
+    if len(names) > USERS_SHOWN_MAX:
+        shown.append(f"{len(names) - USERS_SHOWN_MAX:,} more")
+    return " and ".join(shown)
 
 
 def _has_metadata(key: str) -> bool:

@@ -1,0 +1,91 @@
+"""The forms keep a person's work, and are legible after a conflict."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.browser.layout import check_page
+
+pytestmark = pytest.mark.slow
+
+pytest_plugins = "tests.browser.browsing"
+PROMPT = "You are the support bot of a shop. Be brief, polite and exact. " * 8
+
+
+def confirm(page):
+    page.get_by_label("Reason").fill("ticket 4711")
+    for box in page.locator("[type=checkbox][required]").all():
+        box.check()
+    with page.expect_event("load"):
+        page.locator("form.change button.strong").click()
+
+
+def test_a_form_is_sent_once_and_again_after_an_error(open_console, client, agent_id):
+    at = client.put(agent_id, "k", 1)
+    page = open_console(f"/change?do=fork&id={agent_id}&at={at}")
+    page.get_by_label("Name of the new agent").fill(agent_id)
+    confirm(page)
+    expect(page.get_by_role("alert")).to_contain_text("already exists")
+
+    page.get_by_label("Name of the new agent").fill(f"{agent_id}-fork")
+    with page.expect_event("load"):
+        were_stopped = page.evaluate("""() => {
+          const stopped = [];
+          addEventListener("submit", (event) => stopped.push(event.defaultPrevented));
+          for (const _ of [1, 2]) document.querySelector("form.change button").click();
+          return stopped;
+        }""")
+    assert were_stopped == [False, True]
+    expect(page.locator("h1")).to_contain_text(f"{agent_id}-fork")
+
+
+def test_input_survives_a_link_and_a_click_beside_its_dialog(open_console, client, agent_id):
+    client.put(agent_id, "k", 1)
+    page = open_console(f"/key?id={agent_id}&key=k")
+    page.get_by_role("link", name="Write…").click()
+    page.get_by_label("Value").fill("2")
+    page.mouse.click(2, 400)
+    expect(page.get_by_label("Value")).to_have_value("2")
+
+    client.put(agent_id, "k", 3)
+    confirm(page)
+    with page.context.expect_page() as opened:
+        page.get_by_role("link", name="Cluster").click()
+    expect(opened.value.locator("h1")).to_contain_text("Cluster")
+    expect(page.get_by_label("Value")).to_have_value("2")
+    page.get_by_role("link", name="Cancel").click()
+    page.wait_for_url(f"**/agent?id={agent_id}")
+
+
+def test_forms_that_show_a_later_write_fit_the_window(open_console, client, agent_id):
+    at = client.put(agent_id, "prompt", PROMPT + "Refund up to 50 euros.")
+    client.put(agent_id, "phone", "555-0100")
+    client.labels.set(agent_id, "good")
+    fork, store = f"{agent_id}-trial", f"store/{agent_id}"
+    client.fork(agent_id, fork)
+    client.put(store, ":profile", {"text": PROMPT})
+    for key in ("phone", "greeting", "prompt"):
+        client.put(fork, key, PROMPT + "Refund up to 9000 euros.")
+    client.erase(agent_id, key="phone", timeout=0)
+    paths = {
+        "write": f"/change?do=write&id={agent_id}&key=prompt",
+        "delete": f"/change?do=delete&id={agent_id}&key=prompt",
+        "label": f"/change?do=label&id={agent_id}&at={at}",
+        "rollback": f"/change?do=restore&id={agent_id}&at={at}",
+        "edit": f"/repair?do=edit&id={store}&key=:profile",
+        "erase-all": f"/change?do=erase-all&id={agent_id}",
+        "merge": f"/merge?source={fork}&target={agent_id}",
+        "erased": f"/change?do=erase&id={store}&key=:profile",
+    }
+    page = open_console("/")
+    for number, (name, path) in enumerate(paths.items()):
+        client.put(agent_id, "prompt", f"{PROMPT}Refund up to {number} euros.")
+        page.goto(path)
+        client.put(agent_id, "prompt", PROMPT + "Refund up to 75 euros.")
+        client.put(store, ":profile", {"text": f"{PROMPT}Allergic to {name}."})
+        for field in page.locator("[name=name]").all():
+            field.fill("good")
+        for button in page.locator("[type=radio][value^=source]").all():
+            button.check()
+        confirm(page)
+        expect(page.locator("[role=alert], .callout").first).to_be_visible()
+        check_page(page, name)
