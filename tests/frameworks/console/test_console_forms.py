@@ -16,6 +16,7 @@ import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.console import app, forms
 from statehouse.console.pages import changes, memories, trace_repair
+from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Statehouse, ThreadDeletedError
@@ -232,18 +233,24 @@ def test_a_rollback_can_leave_out_a_key_that_keeps_changing(visit, client):
     assert (client.get("a", "goal"), client.get("a", "seen")) == ("water", 3)
 
 
-def test_a_thread_is_rolled_back_as_a_whole_or_not_at_all(visit, client, bot):
-    bot.say("t", "u1", "first")
+def test_a_chat_is_rolled_back_as_a_whole_or_not_at_all(visit, client):
+    def say(text):
+        Chat("t", client).append({"role": "user", "content": text})
+
+    def messages():
+        return [message["content"] for message in Chat("t", client).messages()]
+
+    say("first")
     good = client.head().commit_ts
-    bot.say("t", "u1", "second")
-    form = visit("/change", do="restore", id="t", at=good)
-    bot.say("t", "u1", "third")
+    say("second")
+    form = visit("/change", do="restore", id="chat/t", at=good)
+    say("third")
     form = form.submit()
     assert (form.status, "leave" in form.form().names) == (409, False)
-    assert form.submit(leave=json.dumps(client.list_keys("t")[:1])).status == 409
-    assert "third" in bot.conversation("t")
+    assert form.submit(leave=json.dumps(client.list_keys("chat/t"))).status == 409
+    assert messages() == ["first", "second", "third"]
     form.submit()
-    assert re.findall("first|second|third", bot.conversation("t")) == ["first"]
+    assert messages() == ["first"]
 
 
 @pytest.mark.parametrize("path", ["/change", "/merge"])
