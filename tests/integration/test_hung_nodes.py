@@ -18,6 +18,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from statehouse.testing import LocalCluster
 
+from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.extended, pytest.mark.linux]
@@ -146,8 +147,7 @@ def input_series(metrics):
 
 
 def assert_promtool_passes(file):
-    if not shutil.which("promtool"):
-        pytest.skip("promtool is not installed; it comes with Prometheus")
+    skip_if("" if shutil.which("promtool") else "promtool, of Prometheus, is not installed")
     result = subprocess.run(
         ["promtool", "test", "rules", file], capture_output=True, text=True, check=False
     )
