@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from statehouse import AsyncStatehouse
+from statehouse._bridge import examine_erasure
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
@@ -25,10 +26,12 @@ class MemoryErasure:
     Attributes:
         status: That of the memory. Its `cleared` and `waiting` cover the recorded requests too.
         requests: Those of the threads that read it.
+        served_at: For a preview, the commit that it was read at.
     """
 
     status: ErasureStatus
     requests: RecordedRequests
+    served_at: int = 0
 
     @property
     def warnings(self) -> list[str]:
@@ -48,11 +51,11 @@ async def preview(
 ) -> MemoryErasure:
     """Report what `erase` would erase and leave."""
     client = client.with_options(stale=False)
-    status = await client.erase(**memory.erase_scope(), dry_run=True)
+    status, served_at, _ = await examine_erasure(client, memory.agent_id, memory.key)
     found = RecordedRequests()
     if await requests.has_recorded(client):
         found = await requests.find(client, progress, to_erase=[memory])
-    return MemoryErasure(status, await _noting_unreadable_threads(client, found))
+    return MemoryErasure(status, await _noting_unreadable_threads(client, found), served_at)
 
 
 @for_both_clients

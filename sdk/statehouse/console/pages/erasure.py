@@ -1,12 +1,12 @@
 """Previews and confirms the erasure of one key, or of all values of an agent."""
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any, Final
 
 from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError, PermissionDeniedError
+from statehouse._bridge import examine_erasure
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
@@ -20,30 +20,44 @@ from statehouse.integrations.langgraph._format.store_layout import is_memory
 WAIT_S: Final = 3.0
 
 
+def _required_key(context: RequestContext) -> str:
+    """Return the parameter `key`. A missing one must never mean the whole agent."""
+    if not context.text("key"):
+        raise InvalidRequestError("the URL does not specify a key; start from the key's page")
+    return context.text("key")
+
+
 async def preview_key(context: RequestContext, _draft: Draft) -> dict[str, Any]:
     """Return what the form shows before a key is erased."""
-    client, agent_id, key = context.client, context.text("id"), context.text("key")
 
     async def read() -> dict[str, Any]:
-        if key and is_memory(agent_id, key):
-            preview = await _memory.preview(client, Address(agent_id, key=key), lambda _: None)
-            return {"erased": preview.status, "requests": preview.requests}
-        return {"erased": await client.erase(agent_id, key=key, dry_run=True)}
+        agent_id, key = context.text("id"), _required_key(context)
+        if is_memory(agent_id, key):
+            found = await _memory.preview(
+                context.client, Address(agent_id, key=key), lambda _: None
+            )
+            return {
+                "erased": found.status,
+                "requests": found.requests,
+                "served_at": found.served_at,
+            }
+        status, served_at, _ = await examine_erasure(context.client, agent_id, key)
+        return {"erased": status, "served_at": served_at}
 
     return await _preview(context, read)
 
 
 async def preview_agent(context: RequestContext, draft: Draft) -> dict[str, Any]:
     """Return what the form shows before all values of an agent are erased."""
-    client, agent_id = context.client, context.text("id")
 
     async def read() -> dict[str, Any]:
-        erased = await client.erase(agent_id, everything=True, dry_run=True)
-        is_in_use = agent_id in await client.list_agents(prefix=agent_id, limit=1, stale=False)
-        users = None
-        if is_in_use and draft.is_outdated:
+        client, agent_id = context.client, context.text("id")
+        status, served_at, is_removed = await examine_erasure(client, agent_id, "")
+        variables = {"erased": status, "served_at": served_at, "is_in_use": not is_removed}
+        if draft.is_outdated and not is_removed:
             users = await _agent.users_of(client.with_options(stale=False), agent_id)
-        return {"erased": erased, "is_in_use": is_in_use, "busy_with": users}
+            return variables | {"busy_with": users}
+        return variables
 
     return await _preview(context, read)
 
@@ -51,24 +65,20 @@ async def preview_agent(context: RequestContext, draft: Draft) -> dict[str, Any]
 async def _preview(
     context: RequestContext, read: Callable[[], Awaitable[dict[str, Any]]]
 ) -> dict[str, Any]:
-    """Add the last commit before a preview is read, so that the preview shows all up to there."""
-
-    async def read_after_head() -> dict[str, Any]:
-        head = await context.client.with_options(stale=False).head()
-        # A user may have the permission to erase without the permission to read.
-        with suppress(PermissionDeniedError):
-            return {"served_at": head.commit_ts} | await read()
-        return {"served_at": head.commit_ts}
+    async def read_if_allowed() -> dict[str, Any]:
+        try:
+            return await read()
+        except PermissionDeniedError:  # A user may erase without the permission to read.
+            head = await context.client.with_options(stale=False).head()
+            return {"served_at": head.commit_ts}
 
     empty = {"erased": None, "requests": None, "is_in_use": False, "busy_with": None}
-    return empty | await forms.preview(context, read_after_head)
+    return empty | await forms.preview(context, read_if_allowed)
 
 
 async def erase_key(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
     """Erase the versions of a key that the form has counted."""
-    client, agent_id, key = context.client, context.text("id"), context.text("key")
-    if not key:  # It must never mean the whole agent.
-        raise InvalidRequestError("the URL does not specify a key; start from the key's page")
+    client, agent_id, key = context.client, context.text("id"), _required_key(context)
     address, shown_at, requests = Address(agent_id, key=key), forms.shown_at(form), None
     if is_memory(agent_id, key):
 
