@@ -1,8 +1,8 @@
 """Notices that files of an open database were deleted, and puts back those that are still open.
 
 RocksDB deletes files too, at any time. But it first stops needing them: a table leaves the live
-set, CURRENT names a new MANIFEST, or a new write-ahead log exists. So a file counts as lost only if
-it is needed both before and after it was found missing.
+set, CURRENT names a new MANIFEST, or all rows of a write-ahead log are in tables. So a file counts
+as lost only if it is needed both before and after it was found missing.
 """
 
 import fnmatch
@@ -35,7 +35,8 @@ class LostFiles:
             # Listing a large database's tables is slow, and they change only with the names.
             if self._complete == (database.path, names):
                 return []
-            lost = [*_lost_wal(database.path, names), *_lost_contents(database, names)]
+            lost_wal = _lost_wal(database.path, names) or self._lost_part_of_wal(database, names)
+            lost = [*lost_wal, *_lost_contents(database, names)]
         except (FileNotFoundError, NotADirectoryError):
             return [database.path]
         except OSError:
@@ -43,6 +44,16 @@ class LostFiles:
         if not lost:
             self._complete = database.path, names
         return lost
+
+    def _lost_part_of_wal(self, database: Database, names: set[str]) -> list[Path]:
+        """The log may be several files, and RocksDB would open without one, and lack its rows."""
+        if self._complete is None:
+            return []
+        path, earlier_names = self._complete
+        if path != database.path:
+            return []
+        unlisted = [path / name for name in fnmatch.filter(earlier_names - names, WAL_FILES)]
+        return sorted(file for file in unlisted if not file.exists() and database.needs_wal(file))
 
 
 def put_back(database: Database) -> list[Path]:

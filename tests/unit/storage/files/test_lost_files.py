@@ -8,6 +8,7 @@ import threading
 from contextlib import closing
 
 import pytest
+from statehouse_server.core.keys import Table
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError
 
@@ -106,3 +107,23 @@ def test_flushes_compactions_backups_and_snapshots_are_no_loss(tmp_path):
         findings.append(store.lost_files())
     assert len(findings) > 5
     assert not any(findings)
+
+
+@pytest.mark.parametrize("choose", [min, max], ids=["older", "newer"])
+def test_one_of_two_write_ahead_logs_is_a_loss(store, tmp_path, choose):
+    # A flush goes table by table, so a commit in between keeps the old log in use.
+    store._database._tables[Table.META].flush(wait=True)
+    Log(store).commit(write("in the next log"))
+    assert store.lost_files() == []
+    older, newer = sorted(store.database_path.glob("*.log"))
+
+    deleted = choose(older, newer)
+    deleted.unlink()
+    assert store.lost_files() == [deleted]
+    store.save()
+    store._database.stop_background_work()  # A compaction would delete files during the copy.
+
+    shutil.copytree(tmp_path / "state", tmp_path / "crashed" / "state")
+    with closing(open_store(tmp_path / "crashed")) as reopened:
+        assert (reopened.position(), reopened.head) == (store.position(), store.head)
+    verify_chain(tmp_path / "crashed")
