@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from statehouse.integrations.chat import AsyncChat
 
 from statehouse import AsyncStatehouse, LeaseLostError, Statehouse
 
@@ -54,7 +55,7 @@ def test_an_effect_that_has_begun_records_its_outcome(client, other, agent_id):
 
     with lost_at_the_end(), client.lease(agent_id, "map"):
         client.effect(agent_id, "run", "charge", charge)
-    assert client.effect(agent_id, "run", "charge", pytest.fail) == "receipt"
+    assert client.effect(agent_id, "run", "charge", lambda: "another receipt") == "receipt"
 
 
 def test_a_release_ends_the_fence_and_acquiring_again_renews_it(client, other, agent_id):
@@ -85,7 +86,7 @@ def test_another_thread_is_spared(client, other, agent_id):
     assert client.get(agent_id, "note")
 
 
-def test_the_blocks_tasks_are_fenced_until_it_ends_and_others_never(cluster, other, agent_id):
+def test_the_blocks_tasks_stay_fenced_after_a_loss_and_others_never_are(cluster, other, agent_id):
     async def main(client):
         async def write(key, signal):
             await signal.wait()
@@ -102,8 +103,48 @@ def test_the_blocks_tasks_are_fenced_until_it_ends_and_others_never(cluster, oth
                 with pytest.raises(LeaseLostError):
                     await asyncio.gather(write("own", is_lost))
         has_ended.set()
-        await later
+        with pytest.raises(LeaseLostError):
+            await later
+        await client.put(agent_id, "afterwards", True)
         await client.close()
 
     asyncio.run(main(AsyncStatehouse(cluster.endpoints)))
-    assert other.list_keys(agent_id) == ["later", "unrelated"]
+    assert other.list_keys(agent_id) == ["afterwards", "unrelated"]
+
+
+def test_a_release_fails_no_task_of_the_block(cluster, other, agent_id):
+    async def main(client):
+        async def write_on():
+            for number in range(20):
+                await client.put(agent_id, "count", number)
+
+        async with client.lease(agent_id, "map"):
+            tasks = [asyncio.create_task(client.put(agent_id, "photo", bytes(5_000_000)))]
+            tasks.append(asyncio.create_task(write_on()))
+            await asyncio.sleep(0)
+        await asyncio.gather(*tasks)
+        await client.close()
+
+    asyncio.run(main(AsyncStatehouse(cluster.endpoints)))
+    assert other.list_keys(agent_id) == ["count", "photo"]
+
+
+def test_an_effect_is_not_retried_once_the_lease_is_lost(client, other, agent_id):
+    def look_up():
+        if other.leases.list(agent_id)[-1].name == "map":
+            other.leases.revoke(agent_id, "map")
+
+    with pytest.raises(ZeroDivisionError):
+        client.effect(agent_id, "run", "charge", lambda: 1 / 0, ttl=1)
+    with lost_at_the_end(), client.lease(agent_id, "map"), pytest.raises(LeaseLostError):
+        client.effect(agent_id, "run", "charge", lambda: pytest.fail("ran"), on_unknown=look_up)
+
+
+def test_an_integration_that_needs_the_other_kind_of_client_is_fenced(client, other, agent_id):
+    chat = AsyncChat(agent_id, client)
+    agent_id = chat.agent_id
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        other.leases.revoke(agent_id, "map")
+        with pytest.raises(LeaseLostError):
+            asyncio.run(chat.append({"role": "user", "content": "stale"}))
+    assert other.list_keys(agent_id) == []

@@ -12,6 +12,7 @@ READS = {
     "get_state": lambda c, _, agent: c.get_state(agent, "balance", preview_bytes=1),
     "get_many": lambda c, _, agent: c.get_many(agent, ["balance"]),
     "list_keys": lambda c, _, agent: c.list_keys(agent),
+    "list_keys, folders": lambda c, _, agent: c.list_keys(agent, delimiter="/"),
     "scan_prefix": lambda c, _, agent: c.scan_prefix(agent, "b", limit=1),
     "scan_prefix, reversed": lambda c, _, agent: c.scan_prefix(agent, "", reverse=True, limit=2),
     "snapshot": lambda c, _, agent: c.snapshot(agent),
@@ -143,12 +144,32 @@ def test_the_blocks_own_writes_are_no_conflict(client, agent, name, write):
     assert client.get(agent, "balance") == 90
 
 
-def test_an_own_write_does_not_hide_anothers(client, other, agent):
+@pytest.mark.parametrize("name", ["get", "snapshot"])
+@pytest.mark.parametrize("has_balance", [True, False])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda c, agent: c.increment(agent, "balance"),
+        lambda c, agent: c.create(agent, "balance", 0),
+        lambda c, agent: c.erase(agent, key="name", timeout=0),
+    ],
+)
+def test_an_own_write_does_not_hide_anothers(client, other, agent_id, name, has_balance, write):
+    client.put(agent_id, "name", "Ada")
+    if has_balance:
+        client.put(agent_id, "balance", 100)
     with a_conflict(), client.begin_transaction() as tx:
-        balance = client.get(agent, "balance")
-        other.increment(agent, "balance", 50)
-        client.increment(agent, "balance")
-        tx.put(agent, "balance", balance - 10)
+        READS[name](client, tx, agent_id)
+        other.increment(agent_id, "balance", 50)
+        write(client, agent_id)
+        tx.put(agent_id, "balance", 90)
+
+
+def test_a_key_that_the_block_has_appended_is_its_own(client, agent):
+    with client.begin_transaction() as tx:
+        client.list_keys(agent, prefix="log/")
+        tx.put(agent, client.append(agent, "log/", "draft"), "final")
+    assert [record.value for record in client.scan_prefix(agent, "log/")] == ["final"]
 
 
 def test_a_repeat_with_an_idempotency_key_is_still_a_duplicate(client, agent):

@@ -568,7 +568,7 @@ class AsyncStatehouse:
                 return StateResult(None, 0, 0, False, key)
             result = await self._session.run(reads.get, request)
         if is_latest and outside_reads.blocks.get():
-            outside_reads.note_records(self._session.op_ids, (scope.namespace, agent_id), [result])
+            outside_reads.note_records(self._config, (scope.namespace, agent_id), [result])
         return result
 
     def _is_read_for_transaction(self, at: At | None) -> bool:
@@ -642,7 +642,7 @@ class AsyncStatehouse:
         request = self._scope.request(state.GetManyRequest, options, **fields)
         results = await self._session.run(reads.get_many, request) if request.keys else []
         if self._is_read_for_transaction(at):
-            outside_reads.note_records(self._session.op_ids, (self.namespace, agent_id), results)
+            outside_reads.note_records(self._config, (self.namespace, agent_id), results)
         return dict(zip(request.keys, results, strict=True))
 
     async def list_keys(
@@ -686,8 +686,8 @@ class AsyncStatehouse:
         scope = self._scope_in(namespace)
         request = scope.request(state.ListKeysRequest, options, delimiter=delimiter, **fields)
         keys, served_at = await self._session.run(reads.list_keys, request)
-        if self._is_read_for_transaction(at) and not delimiter:
-            outside_reads.note_scan(self._session.op_ids, request, keys, served_at)
+        if self._is_read_for_transaction(at):
+            outside_reads.note_scan(self._config, request, dict.fromkeys(keys), served_at)
         return keys
 
     async def scan_prefix(
@@ -744,8 +744,8 @@ class AsyncStatehouse:
         request = self._scope_in(namespace).request(state.ScanRequest, options, **fields)
         records, served_at = await self._session.run(reads.scan, request)
         if self._is_read_for_transaction(at):
-            keys = [record.key for record in records]
-            outside_reads.note_scan(self._session.op_ids, request, keys, served_at)
+            versions = outside_reads.versions_of(records)
+            outside_reads.note_scan(self._config, request, versions, served_at)
         return reads.typed_records(records, type, agent_id)
 
     async def read(
@@ -774,7 +774,7 @@ class AsyncStatehouse:
             return []
         results, served_at = await self._session.run(reads.read_many, request)
         if self._is_read_for_transaction(at):
-            outside_reads.note_queries(self._session.op_ids, messages, results, served_at)
+            outside_reads.note_queries(self._config, messages, results, served_at)
         return results
 
     async def snapshot(
@@ -800,7 +800,8 @@ class AsyncStatehouse:
         results, commit_ts = await self._session.run(reads.scan, request)
         records = {result.key: result for result in results}
         if self._is_read_for_transaction(at):
-            outside_reads.note_scan(self._session.op_ids, request, list(records), commit_ts)
+            versions = outside_reads.versions_of(results)
+            outside_reads.note_scan(self._config, request, versions, commit_ts)
         return Snapshot(request.namespace, agent_id, commit_ts, records)
 
     async def list_agents(
@@ -1029,7 +1030,7 @@ class AsyncStatehouse:
         )
         hits, _ = await self._session.run(search.search, request, self._scope.at(at))
         if self._is_read_for_transaction(at):
-            outside_reads.note_records(self._session.op_ids, agent, [hit.record for hit in hits])
+            outside_reads.note_records(self._config, agent, [hit.record for hit in hits])
         return hits
 
     def find_text(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Self, Unpack
@@ -55,6 +55,7 @@ class AsyncLease(HeldLease):
         self._release: leases.Release | None = None
         """The release of the latest acquisition, once that has been asked for."""
         self._block: lease_blocks.Block | None = None
+        """Set while its `with` block runs."""
 
     async def acquire(self) -> None:
         """Acquire the lease, waiting up to its timeout for another holder.
@@ -78,7 +79,11 @@ class AsyncLease(HeldLease):
                 await self._release_in_background()
             raise
         if self._block is not None:
-            self._block.is_released = False
+            self._begin_fence()
+
+    def _begin_fence(self) -> None:
+        self._block = lease_blocks.Block(self._session.config, self)
+        self._block.enter()
 
     async def _acquire(self, together_with: BaseTransaction | None) -> None:
         self._release = self._stop_renewing = None
@@ -95,8 +100,10 @@ class AsyncLease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
-        if self._block is not None:
-            self._block.is_released = True
+        with nullcontext() if self._block is None else self._block.releasing():
+            await self._release_once()
+
+    async def _release_once(self) -> None:
         if not self.commit_ts:
             self._report_end()
             return
@@ -129,15 +136,14 @@ class AsyncLease(HeldLease):
     async def __aenter__(self) -> Self:
         await self.acquire()
         if self.name:  # A claim is fenced by its own client.
-            self._block = lease_blocks.Block(self._session.op_ids, self)
-            self._block.enter()
+            self._begin_fence()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        if self._block is not None:
-            self._block.leave()
+        block, self._block = self._block, None
         try:
-            await self.release()
+            with nullcontext() if block is None else block.releasing():
+                await self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
             if error is None:
                 raise type(lost)(

@@ -301,7 +301,7 @@ class AsyncTransaction(BaseTransaction):
 
     async def __aenter__(self) -> Self:
         if self._is_applications:
-            self._outside_reads().enter(self._session.op_ids)
+            self._outside_reads().enter(self._session.config)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:

@@ -2,52 +2,86 @@
 
 A context variable passes the block on to the client's commits, also in the tasks that the block
 starts. Other tasks and threads have their own context, and so are not fenced.
+
+A release ends the fence for those tasks too, unless the lease was lost: they may still be about to
+write what they had prepared under it.
 """
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._session.ids import OpIds
+from statehouse._session.session import Session
+from statehouse._wire import commits
+from statehouse.config import ClientConfig
+from statehouse.errors import LeaseLostError
 from statehouse.models.leases import HeldLease
+
+_RELEASE_POLL_S: Final = 0.005
 
 blocks: Final[ContextVar[tuple["Block", ...]]] = ContextVar("lease_blocks", default=())
 """The blocks that the current code runs in, or was started by. Some may have ended."""
 
 
-@dataclass(slots=True)
 class Block:
-    """One block. `client` is the `OpIds` of its session, which all views of one client share."""
+    """One acquisition of a lease in a block.
 
-    client: OpIds
-    lease: HeldLease
-    is_open: bool = True
-    is_released: bool = False
+    `client` identifies a client, its views, and the twin that an integration makes of it.
+    """
+
+    def __init__(self, client: ClientConfig, lease: HeldLease) -> None:
+        self.client = client
+        self.lease = lease
+        self.phase: Literal["held", "releasing", "released", "lost"] = "held"
+        self._token = lease.commit_ts
 
     def enter(self) -> None:
         """Fence the current context's writes to the lease's agent."""
-        blocks.set((*_open_blocks(), self))
+        blocks.set((*self._others(), self))
 
-    def leave(self) -> None:
-        """End the fence, in every context that has inherited it."""
-        self.is_open = False
-        blocks.set(_open_blocks())
+    @contextmanager
+    def releasing(self) -> Iterator[None]:
+        """End the fence in the current context, and in others as the release turns out."""
+        blocks.set(self._others())
+        if self.phase != "held":
+            yield
+            return
+        self.phase = "releasing"
+        try:
+            yield
+        finally:
+            self.phase = "released" if self.lease._lost is None else "lost"
+
+    def condition(self) -> bytes:
+        """Encode the fence. The node decides unless the loss is known: leases outlast outages."""
+        if self.lease.commit_ts != self._token:
+            raise LeaseLostError(
+                f"{self.lease} was lost while its block ran; nothing was written: acquire it again,"
+                " and read what changed"
+            )
+        return commits.expects_lease(self.lease)
+
+    def _others(self) -> tuple["Block", ...]:
+        return tuple(
+            block
+            for block in blocks.get()
+            if block.lease is not self.lease and block.phase != "released"
+        )
 
 
-def leases_for(client: OpIds, operations: Sequence[bytes]) -> list[HeldLease]:
-    """Return the leases that a client's commit of these encoded operations must require."""
-    leases = [
-        block.lease for block in _open_blocks() if block.client is client and not block.is_released
-    ]
-    if not leases:
+async def fences_of(session: Session, operations: Sequence[bytes]) -> list[Block]:
+    """Return the blocks that fence a commit of these encoded operations."""
+    own = [block for block in blocks.get() if block.client is session.config]
+    if all(block.phase == "released" for block in own):
         return []
     written = state.CommitRequest.FromString(b"".join(operations)).operations
     agents = {(operation.namespace, operation.agent_id) for operation in written}
-    return [lease for lease in leases if (lease.namespace, lease.agent_id) in agents]
-
-
-def _open_blocks() -> tuple[Block, ...]:
-    return tuple(block for block in blocks.get() if block.is_open)
+    own = [block for block in own if (block.lease.namespace, block.lease.agent_id) in agents]
+    give_up_at_s = session.deadline_s()
+    while any(block.phase == "releasing" for block in own) and time.monotonic() < give_up_at_s:
+        await session.sleep(_RELEASE_POLL_S)
+    return [block for block in own if block.phase != "released"]

@@ -53,7 +53,7 @@ async def acquire(
     while True:
         sent_s = time.monotonic()
         tx = together_with or _transaction(lease, claims)
-        tx._acquires = lease
+        tx._begins_under = lease
         is_alone, together_with = together_with is None, None
         tx._buffer_system_change(
             lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))

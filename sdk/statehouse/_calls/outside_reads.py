@@ -6,14 +6,14 @@ puts or deletes such a key, the key must be unchanged, or another writer's updat
 A context variable passes the block on to the client, also in the tasks that the block starts.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._session.ids import OpIds
 from statehouse._wire import commits
+from statehouse.config import ClientConfig
 from statehouse.models.state import StateResult
 
 blocks: Final[ContextVar[tuple["OutsideReads", ...]]] = ContextVar("transactions", default=())
@@ -24,10 +24,10 @@ Agent = tuple[str, str]
 
 
 class _Seen(NamedTuple):
-    """The commit_ts at which a key was read, and its version then; 0 if that is not known."""
+    """The commit_ts at which a key was read, and its version then, unless it was only listed."""
 
     commit_ts: int
-    version: int = 0
+    version: int | None
 
 
 class Span(NamedTuple):
@@ -39,6 +39,7 @@ class Span(NamedTuple):
     """Empty if the scan reached the end of the prefix."""
     reverse: bool
     served_at: int
+    versions: Mapping[str, int | None]
 
     def covers(self, key: str) -> bool:
         """Return whether the scan would have shown this key."""
@@ -50,17 +51,19 @@ class Span(NamedTuple):
 
 
 class OutsideReads:
-    """The reads of one transaction. `client` is the `OpIds` of its session while its block runs."""
+    """The reads of one transaction. `client` identifies the client while its block runs."""
 
-    __slots__ = ("_keys", "_overwritten", "_spans", "client")
+    __slots__ = ("_erasures", "_keys", "_overwritten", "_spans", "client")
 
     def __init__(self) -> None:
-        self.client: OpIds | None = None
+        self.client: ClientConfig | None = None
         self._keys: dict[bytes, _Seen] = {}
         self._spans: dict[Agent, list[Span]] = {}
         self._overwritten: list[bytes] = []
+        self._erasures: list[tuple[state.Operation, int]] = []
+        """The block's own erasures and removals, each with its commit_ts."""
 
-    def enter(self, client: OpIds) -> None:
+    def enter(self, client: ClientConfig) -> None:
         """Begin to follow the reads that this client makes in the current context."""
         self.client = client
         blocks.set((*blocks.get(), self))
@@ -90,38 +93,55 @@ class OutsideReads:
         self, operations: Sequence[state.Operation], response: state.CommitResponse
     ) -> None:
         """Accept what the block has committed through the client, which is no conflict."""
-        for operation, version in zip(operations, response.versions, strict=False):
-            agent = operation.namespace, operation.agent_id
+        results = {result.operation: result for result in response.results}
+        for index, operation in enumerate(operations):
+            result = results.get(index, state.OperationResult())
             if operation.system_change.WhichOneof("kind") in ("erasure", "removal"):
-                self._forget(agent)
-            elif operation.key and operation.action != state.ACTION_TOUCH:
-                address = commits.key_address(*agent, operation.key)
-                seen = self._seen(address)
-                # A gap in the versions is another writer's update, which must still conflict.
-                if seen is not None and seen.version in (0, version - 1):
-                    self._keys[address] = _Seen(response.commit_ts, version)
+                self._erasures.append((operation, response.commit_ts))
+            elif operation.key and operation.action != state.ACTION_TOUCH and not result.skipped:
+                names = operation.namespace, operation.agent_id, result.key or operation.key
+                written = _Seen(response.commit_ts, response.versions[index])
+                self._note_own_write(commits.key_address(*names), operation.action, written)
+
+    def _note_own_write(self, address: bytes, action: int, written: _Seen) -> None:
+        if (seen := self._seen(address)) is None:
+            return
+        # These carry another writer's update over, which then shows as a gap in the versions.
+        builds_on_value = action in (state.ACTION_ADD, state.ACTION_ATTACH)
+        if not builds_on_value or seen.version is None or written.version == seen.version + 1:
+            self._keys[address] = written
 
     def conditions(self) -> Iterator[bytes]:
         """Yield the preconditions that the transaction's commit needs."""
         for address in self._overwritten:
             if (seen := self._seen(address)) is not None:
-                yield commits.expects_unchanged_since(address, seen.commit_ts)
+                erased_at = [at for erasure, at in self._erasures if _erases(erasure, address)]
+                yield commits.expects_unchanged_since(address, max([seen.commit_ts, *erased_at]))
 
     def _seen(self, address: bytes) -> _Seen | None:
         if (seen := self._keys.get(address)) is not None or not self._spans:
             return seen
-        # The encoded namespace, agent id and key are already a valid GetRequest.
-        names = state.GetRequest.FromString(address)
-        spans = self._spans.get((names.namespace, names.agent_id), ())
-        return next((_Seen(span.served_at) for span in spans if span.covers(names.key)), None)
-
-    def _forget(self, agent: Agent) -> None:
-        self._spans.pop(agent, None)
-        start = commits.agent_address(*agent)
-        self._keys = {key: seen for key, seen in self._keys.items() if not key.startswith(start)}
+        names = _names_in(address)
+        for span in self._spans.get((names.namespace, names.agent_id), ()):
+            if span.covers(names.key):
+                return _Seen(span.served_at, span.versions.get(names.key, 0))
+        return None
 
 
-def note_records(client: OpIds, agent: Agent, records: Sequence[StateResult]) -> None:
+def _names_in(address: bytes) -> state.GetRequest:
+    # The encoded namespace, agent id and key are already a valid GetRequest.
+    return state.GetRequest.FromString(address)
+
+
+def _erases(operation: state.Operation, address: bytes) -> bool:
+    """Return whether an erasure, or the removal of an agent, covers a key."""
+    names, erasure = _names_in(address), operation.system_change.erasure
+    if (names.namespace, names.agent_id) != (operation.namespace, operation.agent_id):
+        return False
+    return names.key == erasure.key if erasure.key else names.key.startswith(erasure.prefix)
+
+
+def note_records(client: ClientConfig, agent: Agent, records: Sequence[StateResult]) -> None:
     """Tell the current blocks of a client that it has read the present value of some keys."""
     for block in blocks.get():
         if block.client is client:
@@ -129,24 +149,30 @@ def note_records(client: OpIds, agent: Agent, records: Sequence[StateResult]) ->
 
 
 def note_scan(
-    client: OpIds,
+    client: ClientConfig,
     request: state.ScanRequest | state.ListKeysRequest | state.Query,
-    keys: Sequence[str],
+    versions: Mapping[str, int | None],
     served_at: int,
 ) -> None:
-    """Tell the current blocks of a client that a scan of the present has returned these keys."""
+    """Tell the current blocks of a client that a scan of the present has found these keys."""
     page = request.page
-    is_cut = page.HasField("limit") and len(keys) >= page.limit
-    if is_cut and not keys:
+    is_cut = page.HasField("limit") and len(versions) >= page.limit
+    if is_cut and not versions:
         return
-    span = Span(request.prefix, page.after, keys[-1] if is_cut else "", page.reverse, served_at)
+    last = (min if page.reverse else max)(versions) if is_cut else ""
+    span = Span(request.prefix, page.after, last, page.reverse, served_at, versions)
     for block in blocks.get():
         if block.client is client:
             block.note_span((request.namespace, request.agent_id), span)
 
 
+def versions_of(records: Iterable[StateResult]) -> dict[str, int]:
+    """Return the version of each record, by its key."""
+    return {record.key: record.version for record in records}
+
+
 def note_queries(
-    client: OpIds, queries: Sequence[state.Query], results: Sequence[Any], served_at: int
+    client: ClientConfig, queries: Sequence[state.Query], results: Sequence[Any], served_at: int
 ) -> None:
     """Like `note_records` and `note_scan`, for the queries of `read` that have no point."""
     for query, result in zip(queries, results, strict=True):
@@ -155,10 +181,12 @@ def note_queries(
         if query.HasField("key"):
             note_records(client, (query.namespace, query.agent_id), [result])
         else:
-            note_scan(client, query, [record.key for record in result], served_at)
+            note_scan(client, query, versions_of(result), served_at)
 
 
-def note_commit(client: OpIds, operations: Sequence[bytes], response: state.CommitResponse) -> None:
+def note_commit(
+    client: ClientConfig, operations: Sequence[bytes], response: state.CommitResponse
+) -> None:
     """Tell the current blocks of a client that it has committed these encoded operations."""
     for block in blocks.get():
         if block.client is client and not response.duplicate:

@@ -16,8 +16,9 @@ def check(agent_id: str, prefix: str, keys: Iterable[str]) -> None:
     if (key := next((key for key in keys if cuts(prefix, key)), None)) is not None:
         raise InvalidRequestError(
             f"the prefix {prefix!r} ends in the middle of a name: it also matches key {key!r} of"
-            f" agent {agent_id!r}. Nothing was changed. End the prefix with its separator, as in"
-            f" {prefix + '/'!r}, or mean all such keys with partial_names=True (--partial-names)"
+            f" agent {agent_id!r}. Nothing was changed. The name's own keys are {prefix!r} and"
+            f" those under {prefix + '/'!r} and {prefix + ':'!r}; select the ones that you use."
+            " To mean the longer names too, pass partial_names=True (--partial-names)"
         )
 
 

@@ -245,7 +245,6 @@ class AsyncSession(Session):
         self._cleanups = Cleanups()
         self._closing = Cleanups()
         """Separate from `_cleanups`, which closing waits for."""
-        self._config = config
         self._watchdog: Watchdog | None = None
         self._is_closed = False
         super().__init__(config, self._channels)
@@ -352,7 +351,7 @@ class AsyncSession(Session):
         return self._watchdog.watch(renew, *leases)
 
     def _blocking_session(self) -> BlockingSession:
-        session = BlockingSession(self._config)
+        session = BlockingSession(self.config)
         session.learn_members(list(self.addresses()))
         return session
 
@@ -398,7 +397,7 @@ class AsyncSession(Session):
                 self._loop = loop
             elif self._shared is None:
                 # Calls in flight on the first loop keep their connections.
-                config = self._config
+                config = self.config
                 channels = AsyncTransport(config.credentials, fast_path=config.fast_path)
                 channels.adopt_cluster(self._channels)
                 self._transport = self._shared = SharedTransport(channels)
@@ -421,6 +420,7 @@ class InlineSession:
 
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
+        self.config = session.config
         self.result_of = AsyncSession.result_of
         self.is_caller_cancelled = BlockingSession.is_caller_cancelled
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Self, Unpack
@@ -56,6 +56,7 @@ class Lease(HeldLease):
         self._release: leases.Release | None = None
         """The release of the latest acquisition, once that has been asked for."""
         self._block: lease_blocks.Block | None = None
+        """Set while its `with` block runs."""
 
     def acquire(self) -> None:
         """Acquire the lease, waiting up to its timeout for another holder.
@@ -79,7 +80,11 @@ class Lease(HeldLease):
                 self._release_in_background()
             raise
         if self._block is not None:
-            self._block.is_released = False
+            self._begin_fence()
+
+    def _begin_fence(self) -> None:
+        self._block = lease_blocks.Block(self._session.config, self)
+        self._block.enter()
 
     def _acquire(self, together_with: BaseTransaction | None) -> None:
         self._release = self._stop_renewing = None
@@ -96,8 +101,10 @@ class Lease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
-        if self._block is not None:
-            self._block.is_released = True
+        with nullcontext() if self._block is None else self._block.releasing():
+            self._release_once()
+
+    def _release_once(self) -> None:
         if not self.commit_ts:
             self._report_end()
             return
@@ -130,15 +137,14 @@ class Lease(HeldLease):
     def __enter__(self) -> Self:
         self.acquire()
         if self.name:  # A claim is fenced by its own client.
-            self._block = lease_blocks.Block(self._session.op_ids, self)
-            self._block.enter()
+            self._begin_fence()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        if self._block is not None:
-            self._block.leave()
+        block, self._block = self._block, None
         try:
-            self.release()
+            with nullcontext() if block is None else block.releasing():
+                self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
             if error is None:
                 raise type(lost)(

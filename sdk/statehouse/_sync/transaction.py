@@ -298,7 +298,7 @@ class Transaction(BaseTransaction):
 
     def __enter__(self) -> Self:
         if self._is_applications:
-            self._outside_reads().enter(self._session.op_ids)
+            self._outside_reads().enter(self._session.config)
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:

@@ -74,7 +74,7 @@ class HeldLease:
         self._ending_ts = 0
         """The acquisition that an effect's outcome is about to release. It is renewed till then."""
         self._cleanups: set[object] = set()
-        """The clean-ups of abandoned calls that still write under this claim."""
+        """What still writes under it: clean-ups of abandoned calls, and commits of its block."""
 
     @property
     def token(self) -> LeaseToken:
