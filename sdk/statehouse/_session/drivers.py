@@ -485,6 +485,7 @@ class WorkerSession:
         self._session = session
         self._loop = asyncio.get_running_loop()
         self._closed: Future[None] = Future()
+        self.config = session.config
         self.op_ids = session.op_ids
 
     def run(
