@@ -29,7 +29,8 @@ def list_causes(explanation: Explanation) -> list[Cause]:
     def add(
         commit: ExplainedCommit, depth: int, relation: str, key: Read | Explanation | None
     ) -> None:
-        target = key or next((item for item in commit.operations if item.agent_id), None)
+        # A write that the node has redacted has no namespace.
+        target = key or next((item for item in commit.operations if item.namespace), None)
         agent = (target.namespace, target.agent_id) if target else None
         entries.append(Cause(commit, depth, relation, commit.commit_ts in expanded, agent))
         if commit.commit_ts in expanded or depth == DEPTH_MAX:

@@ -9,6 +9,7 @@ from statehouse import ConflictError, InvalidRequestError
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations._threads.existence import require_agent
 from statehouse.errors import ManagedKeyError
 
 
@@ -26,6 +27,8 @@ async def preview(context: RequestContext, draft: Draft) -> dict[str, Any]:
     async def read() -> dict[str, Any]:
         tooling = context.client.tooling
         plan = await tooling.plan_rollback(context.text("id"), required_commit_ts(context))
+        if not plan.changes:
+            await require_agent(context.client, context.text("id"))
         return {
             "change_count": len(plan.changes),
             "changes": plan.changes[: forms.ROWS_SHOWN],

@@ -7,6 +7,7 @@ from starlette.responses import Response
 from statehouse.console.formatting import number_in
 from statehouse.console.pages import text_search
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations._threads.existence import require_agent
 
 HITS_SHOWN: Final = 50
 
@@ -29,6 +30,8 @@ async def show(context: RequestContext) -> Response:
     if query.strip():
         hits = await client.search(agent_id, query, limit=limit + 1, **scope)
         has_records = bool(hits or await client.list_keys(agent_id, limit=1, **scope))
+    if not has_records:
+        await require_agent(client, agent_id)
     return context.page(
         "search.html",
         agent_id=agent_id,
