@@ -15,11 +15,25 @@ from statehouse.testing import LocalCluster
 
 from tests.helpers.waiting import eventually
 
+_WITH_LIMITS = """
+from unittest.mock import patch
+from statehouse.cli.__main__ import main
+for name, value in {limits!r}.items():
+    patch(f"statehouse.console.{{name}}", value).start()
+main()
+"""
+
 
 @contextmanager
-def running_console(endpoints: str, *options: str, credentials: str = "") -> Iterator[str]:
-    """Yields the address that the console printed, with its token."""
-    command = [sys.executable, "-m", "statehouse.cli", "--url", endpoints]
+def running_console(
+    endpoints: str, *options: str, credentials: str = "", limits: dict[str, int] | None = None
+) -> Iterator[str]:
+    """Yields the address that the console printed, with its token.
+
+    `limits` replaces constants, such as `pages.threads.THREADS_PER_PAGE`.
+    """
+    program = ["-c", _WITH_LIMITS.format(limits=limits)] if limits else ["-m", "statehouse.cli"]
+    command = [sys.executable, *program, "--url", endpoints]
     command += ["--credentials", credentials] if credentials else []
     command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
