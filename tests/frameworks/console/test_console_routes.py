@@ -311,6 +311,13 @@ def test_a_page_shows_its_item_and_not_the_unreadable_namesake(user, address_of,
         assert user.open(address_of(path, private)).status in (200, 403, 404)
 
 
+def test_a_secret_is_shown_to_a_user_who_may_read_it(user, address_of):
+    page = user.open(address_of("/key", "id=hr-ledger&key=total"))
+    assert (page.status, PRIVATE in page.text) == (
+        (403, False) if PRIVATE in user.secrets else (200, True)
+    )
+
+
 def test_the_stream_of_changes_names_no_unreadable_agent(secure, user):
     address = f"{user.browser.base}/events?ns={NAMESPACE}"
     request = Request(address, headers={"cookie": user.browser.cookie})
