@@ -321,9 +321,9 @@ async def test_a_search_does_not_match_texts_on_the_event_loop(
     await asyncio.to_thread(say, graph_of(client, answer), "t", "Where is my parcel?")
     matching_threads, excerpt = set(), TextQuery.excerpt
 
-    def record_thread(text_query, text):
+    def record_thread(text_query, text, **options):
         matching_threads.add(threading.current_thread())
-        return excerpt(text_query, text)
+        return excerpt(text_query, text, **options)
 
     monkeypatch.setattr(TextQuery, "excerpt", record_thread)
     page = await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
