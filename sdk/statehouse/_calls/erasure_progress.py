@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from statehouse._calls import cluster
+from statehouse._calls import cluster, history
 from statehouse._session.session import Session
 from statehouse.errors import StatehouseError
 from statehouse.models.cluster import Member
@@ -50,6 +50,29 @@ async def wait_until_cleared(
         if on_progress is None and waited_s >= _WARN_AFTER_S and progress != last_warned:
             last_warned = last_reported = progress
             _log.warning("%s", _describe(progress))
+        await session.sleep(_POLL_S)
+
+
+async def wait_for_earlier_erasures(
+    session: Session, namespace: str, wait_s: float, on_progress: Callable[[ErasureStatus], None]
+) -> tuple[str, ...]:
+    """Wait up to `wait_s` seconds until no member's disk has what anyone has erased so far.
+
+    Returns the members that have not confirmed it.
+    """
+    give_up_at_s = time.monotonic() + wait_s
+    through = head = (await history.now(session, namespace)).commit_ts
+    while True:
+        status = await cluster.status(session, None)
+        if status.commit_ts >= head:
+            # Later erasures do not count, or a steady stream of them would never let this end.
+            through = min(through, status.last_erasure)
+        if not through:
+            return ()
+        progress = await _poll(session, through, status.members)
+        if not progress.waiting or time.monotonic() >= give_up_at_s:
+            return progress.waiting
+        on_progress(progress)
         await session.sleep(_POLL_S)
 
 

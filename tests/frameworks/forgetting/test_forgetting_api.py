@@ -344,3 +344,15 @@ def test_a_customer_is_not_forgotten_while_a_member_that_is_down_has_their_data(
         if returns:
             cluster.restart(follower)
             assert not forget(client, metadata={"user_id": "u1"}, reason="request").problems
+
+
+def test_forget_waits_for_an_earlier_erasing_delete_but_not_if_nothing_was_ever_erased():
+    with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=60) as client:
+        chat = Chat("ticket", client, metadata={"user_id": "u1"}, erase_on_delete=True)
+        chat.append({"role": "user", "content": "I am Ada."})
+        follower = cluster.leader() % 3 + 1
+        cluster.kill(follower)
+        assert not forget(client, metadata={"user_id": "u2"}, reason="request").problems
+        chat.delete()
+        with pytest.raises(ForgetIncompleteError, match=f"n{follower}"):
+            forget(client, metadata={"user_id": "u1"}, reason="request", timeout=1)

@@ -58,7 +58,11 @@ from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import require_one_cluster, trimmed_history_deadline
+from statehouse._bridge import (
+    require_one_cluster,
+    trimmed_history_deadline,
+    wait_for_earlier_erasures,
+)
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
@@ -368,7 +372,8 @@ class Procedure:
         """Wait until all members have cleared their disks, and note those that have not.
 
         A member that has cleared one erasure has cleared all earlier ones, so this makes one more
-        and waits for that.
+        and waits for that. Without anything to erase it waits too: the customer's data may have
+        gone with an erasing delete, which waits for no disk.
         """
 
         def show(status: ErasureStatus) -> None:
@@ -386,6 +391,9 @@ class Procedure:
             for job in jobs:
                 job.waiting = status.waiting
             return
+        waiting = await wait_for_earlier_erasures(self._client, wait_s, show)
+        for job in jobs:
+            job.waiting = waiting
 
     async def _verify(self, job: Job, progress: ProgressCallback) -> None:
         """Read the state of a request anew, after an attempt to erase it."""
