@@ -89,3 +89,19 @@ def test_forms_that_show_a_later_write_fit_the_window(open_console, client, agen
         confirm(page)
         expect(page.locator("[role=alert], .callout").first).to_be_visible()
         check_page(page, name)
+
+
+def test_forget_keeps_its_input_when_more_is_selected(open_console, client, agent_id):
+    for folder in ("notes", "orders"):
+        client.put(f"store/{agent_id}", f"{folder}/:item", {"text": folder})
+    page = open_console(f"/forget?memories={agent_id}/notes")
+    page.get_by_label("Search all history for").fill("anna@example.org")
+    page.get_by_label("Reason").fill("ticket 4711")
+    page.get_by_label("Add memories").fill(f"{agent_id}/orders")
+    page.get_by_role("button", name="Select").click()
+
+    expect(page.locator(".preview")).to_contain_text(f"{agent_id}/orders")
+    expect(page.get_by_label("Search all history for")).to_have_value("anna@example.org")
+    expect(page.get_by_label("Reason")).to_have_value("ticket 4711")
+    assert "anna" not in page.url
+    assert len(client.scan_prefix(f"store/{agent_id}", "")) == 2

@@ -23,3 +23,14 @@ document.addEventListener("click", (event) => {
   event.preventDefault();
   open(link.getAttribute("href"), "_blank", "noopener");
 });
+
+// -- A change to what a form selects previews that form at the new address, and so keeps its input.
+document.addEventListener("submit", (event) => {
+  const selection = event.target;
+  const preview = document.querySelector("form[data-unsaved] button[name=preview]");
+  if (!selection.matches("[data-selection]") || !preview) return;
+  event.preventDefault();
+  preview.formAction = `${selection.action}?${new URLSearchParams(new FormData(selection))}`;
+  preview.click();
+  preview.removeAttribute("formaction");
+});
