@@ -191,7 +191,7 @@ def test_writes_record_actor_and_reason(open_console, client, walker):
     page.get_by_role("link", name="Write…").click()
     client.put(walker, "tally", "concurrent write")
     fill(page, "Write", **{"Value, as JSON": '{"steps": 7}'})
-    expect(page.get_by_role("alert")).to_contain_text("expected version 30")
+    expect(page.get_by_role("alert")).to_contain_text("not as this form showed it")
     expect(page.get_by_label("Value, as JSON")).to_have_value('{"steps": 7}')
     assert client.get(walker, "tally") == "concurrent write"
     fill(page, "Write")

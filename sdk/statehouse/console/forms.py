@@ -11,7 +11,8 @@ commit at which its page was read (`shown_at`), and its commit uses that point i
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final, TypeVar
@@ -79,6 +80,15 @@ async def submit(
         return Draft(form, str(rejection), is_outdated=True, conflicts=rejection.conflicts)
     except StatehouseError as rejection:
         return Draft(form, str(rejection))
+
+
+@contextmanager
+def conflict_reported_as(message: str) -> Iterator[None]:
+    """Reword a ConflictError, whose own text is meant for a programmer."""
+    try:
+        yield
+    except ConflictError as error:
+        raise ConflictError(message, error.conflicts) from None
 
 
 async def preview(

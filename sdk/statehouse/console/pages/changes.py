@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import ConflictError, InvalidRequestError, NotFoundError
+from statehouse import InvalidRequestError, NotFoundError
 from statehouse._bridge import set_label_if_version
 from statehouse._memories import plan_write
 from statehouse.console import formatting, forms
@@ -24,6 +24,10 @@ from statehouse.models import Attached, Preview
 from statehouse.models.diff import same
 
 Variables = dict[str, Any]
+
+_KEY_CHANGED: Final = (
+    "the key is not as this form showed it, so nothing was written; check its current value"
+)
 
 
 async def _fork(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
@@ -62,13 +66,10 @@ async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -
     agent_id, at, name = context.text("id"), context.number("at"), form.get("name", "")
     # A label is moved only by a form that has shown where it is.
     version = forms.shown_version(form) if form.get("moves") == name else 0
-    try:
+    with forms.conflict_reported_as(f"the label {name} names another commit; nothing was written"):
         commit_ts = await set_label_if_version(
             context.client, agent_id, name, at, version=version, metadata=options
         )
-    except ConflictError as error:
-        message = f"the label {name} names another commit; nothing was written"
-        raise ConflictError(message, error.conflicts) from None
     return await forms.redirect(context, commit_ts, context.link("agent", id=agent_id, at=at))
 
 
@@ -98,16 +99,19 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     at = shown.commit_ts if context.number("from") else shown.served_at
     ttls = await context.client.tooling.get_ttls(agent_id, [key], at=at) if shown.exists else {}
     extra = {CORRECTION: "true"} if shown.version else None
-    async with context.client.begin_transaction(**options, extra=extra) as tx:
-        tx.write(agent_id, key, Attached(value, attachment), ttl=ttls.get(key), **_conditions(form))
+    attached = Attached(value, attachment)
+    with forms.conflict_reported_as(_KEY_CHANGED):
+        async with context.client.begin_transaction(**options, extra=extra) as tx:
+            tx.write(agent_id, key, attached, ttl=ttls.get(key), **_conditions(form))
     return await forms.redirect(context, tx.commit_ts, context.link("key", id=agent_id, key=key))
 
 
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
     agent_id, key = context.text("id"), context.text("key")
     await context.client.ownerships.check(agent_id, [key])
-    async with context.client.begin_transaction(**options) as tx:
-        tx.delete(agent_id, key, **_conditions(form))
+    with forms.conflict_reported_as(_KEY_CHANGED):
+        async with context.client.begin_transaction(**options) as tx:
+            tx.delete(agent_id, key, **_conditions(form))
     return await forms.redirect(context, tx.commit_ts, context.link("key", id=agent_id, key=key))
 
 

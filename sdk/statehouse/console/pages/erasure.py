@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import ConflictError, InvalidRequestError, PermissionDeniedError
+from statehouse import InvalidRequestError, PermissionDeniedError
 from statehouse._bridge import examine_erasure
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
@@ -119,7 +119,8 @@ async def _with_progress(
 
 async def erase_agent(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
     """Erase all values of an agent, if it is as the form showed it."""
-    try:
+    changed = "the agent has changed since the preview, so nothing was erased; check this one"
+    with forms.conflict_reported_as(changed):
         status = await _agent.erase(
             context.client,
             context.text("id"),
@@ -128,8 +129,5 @@ async def erase_agent(context: RequestContext, form: Form, options: dict[str, An
             wait_s=WAIT_S,
             metadata=options,
         )
-    except ConflictError as error:
-        message = "the agent has changed since the preview, so nothing was erased; check this one"
-        raise ConflictError(message, error.conflicts) from None
     await forms.wait_until_visible(context, status.commit_ts)
     return context.page("erased.html", erased=status, requests=None)

@@ -83,12 +83,10 @@ async def _apply(context: RequestContext, form: Form) -> Response | None:
         raise ConflictError(_OUTDATED)
     if context.text("do") == "edit" and form.get("previewed") != _digest(form["value"]):
         return None
-    try:
+    with forms.conflict_reported_as(_OUTDATED):
         commit_ts = await memories.commit(
             context.client, plan, (version, served_at), **forms.metadata(context, form)
         )
-    except ConflictError as error:
-        raise ConflictError(_OUTDATED, error.conflicts) from None
     address = {"id": plan.agent_id, "key": plan.current.key}
     if not plan.current.exists:
         return await forms.redirect(context, commit_ts, context.link("key", **address))
