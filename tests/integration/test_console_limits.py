@@ -210,3 +210,23 @@ def test_the_namespace_switcher_keeps_the_filter_but_not_the_page(browser, clien
     ):
         link = html.escape(f"{expected}ns={agent_id}")
         browser.wait_for_text(f'href="{link}"', f"{path}&all=namespaces")
+
+
+def test_provenance_leads_to_the_commits_beyond_its_depth(browser, client, agent_id):
+    client.put(agent_id, "k0", "the source")
+    for number in range(1, 4):
+        with client.begin_transaction(reason=f"copy {number}") as tx:
+            tx.write(agent_id, f"k{number}", tx.get(agent_id, f"k{number - 1}"))
+    with client.begin_transaction() as tx:
+        tx.write(agent_id, "last", tx.get(agent_id, "k3"))
+    page = get(browser, f"/key?id={agent_id}&key=last")
+    assert ("copy 2" in page, "copy 1" in page) == (True, False)
+    page = follow(browser, page, "and 2 earlier commits")
+    assert "k0" in follow(browser, page, "copy 1")
+
+
+def test_a_rollback_leads_to_the_fields_that_it_does_not_list(browser, client, agent_id):
+    at, _ = (client.put(agent_id, "k", dict.fromkeys("abcd", value)) for value in (1, 2))
+    page = get(browser, f"/change?do=restore&id={agent_id}&at={at}")
+    assert "<i>d</i>" not in page
+    assert "d 1 a 2 b 2 c 2 d 2" in text_of(follow(browser, page, "and 1 more field"))
