@@ -25,4 +25,5 @@ def test_it_counts_and_links_the_rest(arguments, expected):
 
 def test_the_rest_can_unfold_in_place():
     html = render("{% call omitted(1, 'user') %}anna{% endcall %}")
-    assert html == '<details class="omitted"><summary>and 1 more user</summary>anna</details>'
+    unindented = "".join(map(str.strip, html.splitlines()))
+    assert unindented == '<details class="omitted"><summary>and 1 more user</summary>anna</details>'
