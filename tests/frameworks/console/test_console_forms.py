@@ -499,6 +499,16 @@ def test_a_users_folder_proposes_their_threads(visit, bot, decision, outcome):
     assert left == (["other"] if decision == "erase" else ["wrote", "silent", "other"])
 
 
+def test_a_users_folder_marks_a_shared_thread_in_its_first_preview(visit, bot):
+    bot.say("own", "u1", "hello", remember="home")
+    for user in ("u1", "u2"):
+        bot.say("family", user, "hello")
+    form = visit(link_in(visit("/memories", **{"in": "memories/u1"}).html, "Erase"))
+    assert "thread family shared" in form.text
+    assert "Complete" in form.submit(pick="erase", checks=EMAIL).text
+    assert not bot.conversation("own") + bot.conversation("family")
+
+
 @pytest.mark.parametrize("mistake", [{"reason": EMAIL}, {"checks": f"{EMAIL}\n7"}])
 def test_forget_keeps_its_decisions_after_an_error(visit, bot, mistake):
     for thread, user in (("own", "u1"), ("found", "u2"), ("visitor", None)):

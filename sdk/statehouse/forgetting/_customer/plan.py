@@ -156,8 +156,7 @@ class Planner:
                 item = replace(item, state="selected", why="")
             if self._request.proposes_threads and item.state == "selected":
                 self._has_proposed_thread = True
-                why = f"it has {self._request.filter}, after whom these memories are named"
-                item = replace(item, state="proposed", why=why, group=THREADS_GROUP)
+                item = await self._proposed_unless_shared(item)
             found.append(item)
         for name in self._request.memories:
             found += await self._named_memories(name)
@@ -173,6 +172,13 @@ class Planner:
         for number, item in enumerate(selected, start=1):
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
+
+    async def _proposed_unless_shared(self, thread: Item) -> Item:
+        """Propose a thread with the user's others. A shared one is held back on its own instead."""
+        if await self._threads.why_shared(thread.address.agent_id, forks=()):
+            return thread
+        why = f"it has {self._request.filter}, after whom these memories are named"
+        return replace(thread, state="proposed", why=why, group=THREADS_GROUP)
 
     async def _has_only_memory_files(self, item: Item) -> bool:
         """Return whether an agent has the files of Anthropic's memory tool, and no other keys."""
