@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import inspect
 import threading
+from collections.abc import AsyncGenerator
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.group import AsyncGroup
@@ -121,7 +122,7 @@ def _blocking(member, wait):
             return member(*arguments, **options)
 
         result = wait(invoke())
-        return _iterate(result, wait) if inspect.isasyncgen(result) else result
+        return _iterate(result, wait) if isinstance(result, AsyncGenerator) else result
 
     return call
 

@@ -49,21 +49,11 @@ class TestWatch:
         assert (event.commit_ts, [op.key for op in event.operations]) == (second, ["a/2"])
         watch.close()
 
-    def test_watch_without_a_start_begins_at_the_first_read(self, client, agent_id):
+    def test_watch_without_a_start_begins_when_it_is_opened(self, client, agent_id):
         put(client, agent_id, "k", 1)
         watch = client.watch(agent_id, progress=True)
-        events: list[object] = []
-        thread = threading.Thread(target=lambda: events.append(next_event(watch)))
-        thread.start()
-        numbers = itertools.count(2)
-
-        def has_event() -> bool:
-            put(client, agent_id, "k", next(numbers))
-            return bool(events)
-
-        eventually(has_event, description="an event that was committed after the watch began")
-        thread.join(30)
-        assert events[0].operations[0].value >= 2
+        put(client, agent_id, "k", 2)
+        assert next_event(watch).operations[0].value == 2
         watch.close()
 
     def test_future_start_is_rejected(self, client, agent_id):

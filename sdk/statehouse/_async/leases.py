@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Self, Unpack
@@ -100,22 +100,26 @@ class AsyncLease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
-        with nullcontext() if self._block is None else self._block.releasing():
-            await self._release_once()
-
-    async def _release_once(self) -> None:
-        if not self.commit_ts:
-            self._report_end()
-            return
+        block = self._block
+        # Ctrl-C can arrive at any call, so none stands before the `try`.
         try:
+            if block is not None:
+                block.begin_release()
+            if not self.commit_ts:
+                self._report_end()
+                return
             if not self._session.is_caller_cancelled():
                 await self._session.run(self._begin_release().run)
                 return
         except (StatehouseError, GeneratorExit):
             raise
         except BaseException:
-            await self._release_in_background()
+            if self.commit_ts:
+                await self._release_in_background()
             raise
+        finally:
+            if block is not None:
+                block.end_release()
         await self._release_in_background()
 
     def _report_end(self) -> None:
@@ -135,15 +139,17 @@ class AsyncLease(HeldLease):
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        if self.name:  # A claim is fenced by its own client.
-            self._begin_fence()
+        try:
+            if self.name:  # A claim is fenced by its own client.
+                self._begin_fence()
+        except BaseException as interruption:
+            await self.__aexit__(None, interruption, None)
+            raise
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        block, self._block = self._block, None
         try:
-            with nullcontext() if block is None else block.releasing():
-                await self.release()
+            await self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
             if error is None:
                 raise type(lost)(
@@ -154,6 +160,8 @@ class AsyncLease(HeldLease):
             # Do not mask the exception that ended the block.
             if error is None:
                 raise
+        finally:
+            self._block = None
 
 
 class AsyncLeases(AsyncGroup):

@@ -8,8 +8,7 @@ write what they had prepared under it.
 """
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Final, Literal
 
@@ -43,18 +42,16 @@ class Block:
         """Fence the current context's writes to the lease's agent."""
         blocks.set((*self._others(), self))
 
-    @contextmanager
-    def releasing(self) -> Iterator[None]:
-        """End the fence in the current context, and in others as the release turns out."""
-        blocks.set(self._others())
-        if self.phase != "held":
-            yield
-            return
-        self.phase = "releasing"
-        try:
-            yield
-        finally:
+    def begin_release(self) -> None:
+        """Hold the commits of the block's tasks until it is known whether the lease was lost."""
+        if self.phase == "held":
+            self.phase = "releasing"
+
+    def end_release(self) -> None:
+        """End the fence in the current context, and in all others unless the lease was lost."""
+        if self.phase in ("held", "releasing"):
             self.phase = "released" if self.lease._lost is None else "lost"
+        blocks.set(self._others())
 
     def condition(self) -> bytes:
         """Encode the fence. The node decides unless the loss is known: leases outlast outages."""

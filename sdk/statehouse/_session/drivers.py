@@ -522,6 +522,12 @@ class WorkerSession:
         while (items := self.run(next_batch)) is not None:
             yield from items
 
+    def open_watch(self, items: Watch[Result], start: WatchStart | None) -> Watch[Result]:
+        """As `BlockingSession.open_watch`."""
+        if start is not None:
+            self.run(start.learn)
+        return items
+
     def close(self) -> None:
         """Make the call in flight and all later ones raise CancelledError."""
         self._closed.set_result(None)

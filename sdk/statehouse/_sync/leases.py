@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Self, Unpack
@@ -101,22 +101,26 @@ class Lease(HeldLease):
             LeaseLostError: The lease had expired or been revoked.
             StaleOwnerError: The same, for a claim.
         """
-        with nullcontext() if self._block is None else self._block.releasing():
-            self._release_once()
-
-    def _release_once(self) -> None:
-        if not self.commit_ts:
-            self._report_end()
-            return
+        block = self._block
+        # Ctrl-C can arrive at any call, so none stands before the `try`.
         try:
+            if block is not None:
+                block.begin_release()
+            if not self.commit_ts:
+                self._report_end()
+                return
             if not self._session.is_caller_cancelled():
                 self._session.run(self._begin_release().run)
                 return
         except (StatehouseError, GeneratorExit):
             raise
         except BaseException:
-            self._release_in_background()
+            if self.commit_ts:
+                self._release_in_background()
             raise
+        finally:
+            if block is not None:
+                block.end_release()
         self._release_in_background()
 
     def _report_end(self) -> None:
@@ -136,15 +140,17 @@ class Lease(HeldLease):
 
     def __enter__(self) -> Self:
         self.acquire()
-        if self.name:  # A claim is fenced by its own client.
-            self._begin_fence()
+        try:
+            if self.name:  # A claim is fenced by its own client.
+                self._begin_fence()
+        except BaseException as interruption:
+            self.__exit__(None, interruption, None)
+            raise
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        block, self._block = self._block, None
         try:
-            with nullcontext() if block is None else block.releasing():
-                self.release()
+            self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
             if error is None:
                 raise type(lost)(
@@ -155,6 +161,8 @@ class Lease(HeldLease):
             # Do not mask the exception that ended the block.
             if error is None:
                 raise
+        finally:
+            self._block = None
 
 
 class Leases(Group):

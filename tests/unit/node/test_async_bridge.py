@@ -75,7 +75,7 @@ def test_notify_after_the_loop_has_closed_is_harmless():
 
 class Machine:
     position = digest = configuration = now_us = None
-    build_payload = sync = prepare_checkpoint = checkpoint = check_file = None
+    build_payload = sync = prepare_checkpoint = checkpoint = check_file = lost_files = save = None
 
     def __init__(self):
         self.calls = []

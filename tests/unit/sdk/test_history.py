@@ -1,5 +1,6 @@
 """History reads resume at a pinned point after failures, and the client verifies proofs."""
 
+import math
 from dataclasses import replace
 from hashlib import sha256
 from types import SimpleNamespace
@@ -119,7 +120,8 @@ def empty(served_at):
 def watch_items(session, after, **options):
     """Return what a watch yields until its script ends with a final error."""
     request = requests.watch("n", "a", "", after, stale=False)
-    stream = replay.events(session, request, from_now=after is None, **options)
+    start = replay.start_now(request, math.inf) if after is None else None
+    stream = replay.events(session, request, start=start, **options)
     items = session.collect(stream, final_errors=(PointOutOfRangeError,))
     return [item if isinstance(item, Progress) else item.commit_ts for item in items]
 
@@ -166,7 +168,8 @@ class TestWatch:
         session = ScriptedSession(Resolve=[resolved], Replay=[[events(10), END]])
         request = requests.watch("n", "a", "", None, stale=True)
         session.collect(
-            replay.events(session, request, from_now=True), final_errors=(PointOutOfRangeError,)
+            replay.events(session, request, start=replay.start_now(request, math.inf)),
+            final_errors=(PointOutOfRangeError,),
         )
         assert session.requests["Resolve"][0].consistency == common.CONSISTENCY_STALE
 

@@ -35,7 +35,7 @@ class RestrictedCaller(Caller):
         return self.sees_all or (namespace, agent_id) == ("ns", "a")
 
     def check(self, requirements):
-        ((_, namespace, agent_id, _),) = requirements
+        ((_, namespace, agent_id, *_),) = requirements
         if not self.may_read(namespace, agent_id):
             raise RequestError(
                 Reason.NOT_PERMITTED,
