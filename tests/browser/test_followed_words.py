@@ -35,6 +35,6 @@ def test_the_lines_stay_while_their_steps_are_opened(open_console):
 
     lines.first.click()
     expect(page.locator(".step.selected")).to_contain_text("My sister is allergic to wool.")
-    lines.nth(1).click()
+    lines.filter(has_text="not given").click()
     expect(page.locator(".selection")).to_contain_text("Given to the model")
     expect(page.locator(".step.selected")).to_contain_text("Our wool blanket")

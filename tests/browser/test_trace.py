@@ -158,7 +158,7 @@ def corrected(text):
 
 
 def exposures_in(download):
-    rows = csv.DictReader(download.path().read_text("utf-8").splitlines())
+    rows = csv.DictReader(download.path().read_text("utf-8-sig").splitlines())
     return {row["user"]: row["exposure"] for row in rows if row["user"]}
 
 
