@@ -66,7 +66,7 @@ def test_restoring_from_the_wrong_answer_fixes_the_bot_and_lists_its_victims(nod
         *threads.wrong,
     ]
     assert bot.HOME_ADDRESS in bot.ask(node.url)
-    assert "has changed since the preview" in submit(browser, form, **fields_in(preview)).text
+    assert "has changed since you opened" in submit(browser, form, **fields_in(preview)).text
 
 
 def test_an_edit_is_saved_only_as_previewed_and_is_then_found(browser, client, store):
