@@ -1,0 +1,34 @@
+"""Marks the parts of a commit's note that an erasure leaves.
+
+An erasure removes a commit's `actor`, `reason` and `extra`, because they can hold a user's words.
+Our tools put their own words there too, and must still recognize an import or a deletion
+afterwards. So the entries of `extra` that begin with `statehouse.` stay, and with them the fields
+that `statehouse.keep` names. Nothing that stays may hold a user's text: it can never be erased.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+PREFIX: Final = "statehouse."
+KEEP: Final = PREFIX + "keep"
+"""Names `actor`, `reason` or entries of `extra`, separated by spaces."""
+
+
+def kept_names(extra: Mapping[str, str]) -> list[str]:
+    """Return the fields and entries that the marker in `extra` names."""
+    return extra.get(KEEP, "").split()
+
+
+def keep(*names: str, extra: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return `extra` with a marker that also keeps these fields or entries."""
+    extra = extra or {}
+    return {**extra, KEEP: " ".join(dict.fromkeys([*kept_names(extra), *names]))}
+
+
+def kept_entries(
+    entries: Mapping[str, str], extra: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """Return `extra` with these entries added and kept."""
+    if not entries:
+        return dict(extra or {})
+    return keep(*entries, extra={**(extra or {}), **entries})
