@@ -30,6 +30,7 @@ from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import history, interruptions, leases, reads, replay
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import AsyncSession
+from statehouse._shared import markers
 from statehouse._values import callbacks, codec, converter
 from statehouse._values.http_errors import without_url_secrets
 from statehouse._wire import commits, requests
@@ -131,7 +132,7 @@ class AsyncEffects(AsyncGroup):
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         metadata = attribution(actor, reason or f"{effect} resolved by hand", caused_by)
-        metadata = replace(metadata, extra={RESOLVED_METADATA: "true"})
+        metadata = replace(metadata, extra=markers.kept_entries({RESOLVED_METADATA: "true"}))
         store = EffectStore(self._session, self._scope, agent_id, metadata)
         return await store.resolve(effect, result, error)
 
@@ -585,13 +586,14 @@ class EffectStore:
     def _begin(
         self, effect: Effect, causes: Sequence[int] = (), extra: Mapping[str, str] | None = None
     ) -> AsyncTransaction:
+        entries = {**(extra or {}), STATE_METADATA: effect.state}
         metadata = requests.metadata(
             run_id=effect.run_id,
             tool_call_id=effect.key,
             actor=self._metadata.actor,
             reason=self._metadata.reason or str(effect),
             caused_by=list(dict.fromkeys([*self._metadata.caused_by, *causes])),
-            extra={**self._metadata.extra, **(extra or {}), STATE_METADATA: effect.state},
+            extra=markers.kept_entries(entries, self._metadata.extra),
         )
         tx = AsyncTransaction(self._session, self._scope, None, metadata)
         tx._is_coordination = True

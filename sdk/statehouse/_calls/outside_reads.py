@@ -71,7 +71,8 @@ class OutsideReads:
     def leave(self) -> None:
         """Stop following, in every context that has inherited the block."""
         self.client = None
-        blocks.set(tuple(filter(_is_open, blocks.get())))
+        entered = blocks.get()
+        blocks.set(() if entered == (self,) else tuple(filter(_is_open, entered)))
 
     def note_records(self, agent: Agent, records: Iterable[StateResult]) -> None:
         """Record the reads of single keys. The first read of a key counts."""
@@ -110,6 +111,11 @@ class OutsideReads:
         builds_on_value = action in (state.ACTION_ADD, state.ACTION_ATTACH)
         if not builds_on_value or seen.version is None or written.version == seen.version + 1:
             self._keys[address] = written
+
+    @property
+    def has_conditions(self) -> bool:
+        """Whether the transaction puts or deletes a key that was read outside it."""
+        return bool(self._overwritten)
 
     def conditions(self) -> Iterator[bytes]:
         """Yield the preconditions that the transaction's commit needs."""

@@ -32,3 +32,8 @@ def kept_entries(
     if not entries:
         return dict(extra or {})
     return keep(*entries, extra={**(extra or {}), **entries})
+
+
+def without(extra: Mapping[str, str]) -> dict[str, str]:
+    """Return `extra` as people should see it, without the marker."""
+    return {name: text for name, text in extra.items() if name != KEEP}

@@ -14,6 +14,7 @@ from starlette.responses import Response
 from statehouse import InvalidRequestError, NotFoundError
 from statehouse._bridge import set_label_if_version
 from statehouse._memories import plan_write
+from statehouse._shared import markers
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback
@@ -98,7 +99,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     # Otherwise a value that was meant to expire would stay forever.
     at = shown.commit_ts if context.number("from") else shown.served_at
     ttls = await context.client.tooling.get_ttls(agent_id, [key], at=at) if shown.exists else {}
-    extra = {CORRECTION: "true"} if shown.version else None
+    extra = markers.kept_entries({CORRECTION: "true"}) if shown.version else None
     attached = Attached(value, attachment)
     with forms.conflict_reported_as(_KEY_CHANGED):
         async with context.client.begin_transaction(**options, extra=extra) as tx:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
 from uuid import uuid4
 
 from statehouse import _memories as memories
+from statehouse._shared import markers
 from statehouse._values import codec
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
 from statehouse.conversations.clients import for_both_clients
@@ -821,7 +822,10 @@ class _RepairRun:
         rechecks = 0
         while batch:
             tx = client.begin_transaction(
-                actor=self.actor, reason=self.reason, run_id=self.id, extra={CORRECTION: "true"}
+                actor=self.actor,
+                reason=self.reason,
+                run_id=self.id,
+                extra=markers.kept_entries({CORRECTION: "true"}),
             )
             for write in batch:
                 memories.buffer(tx, write.repair)

@@ -16,6 +16,7 @@ from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
 from statehouse._bridge import Location
+from statehouse._shared import markers
 from statehouse.conversations.model import CALLING_THREAD, STORE_WRITES
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.store_layout import WRITER_NAME_CHARS_MAX
@@ -86,7 +87,7 @@ class Inputs:
             STORE_WRITES: " ".join(map(str, self.writes[-WRITES_MAX:])),
             CALLING_THREAD: self.caller[:WRITER_NAME_CHARS_MAX],
         }
-        return {name: value for name, value in extra.items() if value}
+        return markers.kept_entries({name: value for name, value in extra.items() if value})
 
     def add_to(self, tx: AsyncTransaction, thread: str) -> None:
         """Record the links and reads in the transaction."""

@@ -16,6 +16,7 @@ from statehouse import (
     PermissionDeniedError,
     StateResult,
 )
+from statehouse._shared import markers
 from statehouse._values import codec
 from statehouse._values.names import fit_name
 from statehouse._values.retry_key import RetryKey
@@ -140,10 +141,11 @@ class Writer:
         return await commit_memory(self.client, fences, partial(self._try, changes, key))
 
     async def _try(self, changes: Sequence[Change], key: str | None, fences: Fences) -> int:
+        names = self.step.names()
         tx = self.client.begin_transaction(
             actor=STORE_ACTOR,
             reason="store",
-            extra=self.step.names(),
+            extra=markers.keep("actor", "reason", *names, extra=names),
             idempotency_key=key,
         )
         try:

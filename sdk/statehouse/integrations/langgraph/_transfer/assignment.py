@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from statehouse import AsyncStatehouse
+from statehouse._shared import markers
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value
 from statehouse.conversations.clients import for_both_clients, raising_abort_cause
@@ -162,7 +163,9 @@ async def _add_users(
     unchanged_since = assignment.read_at
     for start in range(0, len(assignment.new_users), _USERS_PER_COMMIT):
         user_ids = assignment.new_users[start : start + _USERS_PER_COMMIT]
-        tx = client.begin_transaction(actor=actor, reason=ASSIGNMENT_REASON)
+        tx = client.begin_transaction(
+            actor=actor, reason=ASSIGNMENT_REASON, extra=markers.keep("reason")
+        )
         tx.require(agent_id, unchanged_since=unchanged_since)
         tx.update_attributes(
             agent_id, add=user_source.attributes_for(*user_ids), sort_key=_OLDEST_SORT_KEY

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from statehouse import AsyncStatehouse, StatehouseError
+from statehouse._shared import markers
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._settings.imports import IMPORT_KEY, UNFINISHED_FIELD
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
@@ -186,7 +187,9 @@ class ImportRecord:
             self.unfinished = stored.unfinished
             stored.checked_through = max(stored.checked_through, self.checked_through)
             if (value := msgspec.to_builtins(stored)) != row.value:
-                tx = self._client.begin_transaction(reason=IMPORT_REASON)
+                tx = self._client.begin_transaction(
+                    reason=IMPORT_REASON, extra=markers.keep("reason")
+                )
                 tx.put(SETTINGS_AGENT, IMPORT_KEY, value, if_version=row.version)
                 await tx.commit()
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan
+from statehouse._shared import markers
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import TrimmedError
@@ -233,7 +234,9 @@ class ItemImporter(Importer):
         return StoredItem(entry.agent_id, row)
 
     def _begin_replacing(self, old: StoredItem) -> AsyncTransaction:
-        tx = self._client.begin_transaction(actor=STORE_ACTOR, reason=IMPORT_REASON)
+        tx = self._client.begin_transaction(
+            actor=STORE_ACTOR, reason=IMPORT_REASON, extra=markers.keep("reason")
+        )
         read_at = old.row.served_at
         tx.require(old.agent_id, old.row.key, version=old.row.version, unchanged_since=read_at)
         if old.row.version and not old.row.exists:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._shared import markers
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.integrations._base.migration import Migration
@@ -215,7 +216,9 @@ class ThreadImporter(Importer):
         return stored
 
     async def _remove(self, agent_id: str, *, unchanged_since: int) -> int:
-        tx = self._client.begin_transaction(actor="langgraph", reason=IMPORT_REASON)
+        tx = self._client.begin_transaction(
+            actor="langgraph", reason=IMPORT_REASON, extra=markers.keep("reason")
+        )
         tx.require(agent_id, unchanged_since=unchanged_since)
         tx.remove_agent(agent_id)
         return await tx.commit()
