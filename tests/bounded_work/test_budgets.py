@@ -14,7 +14,7 @@ from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention.policy import RetentionPolicy
 from statehouse_server.core.apply.retention.watermarks import sweep_of
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.feature_levels import BOUNDED_WORK_LEVEL
+from statehouse_server.core.feature_levels import APPEND_ORDER_LEVEL, BOUNDED_WORK_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Expectation, Kind
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal, Rule
@@ -274,14 +274,14 @@ def appended_keys(count, commit_ts):
 
 
 def test_appends_pass_over_each_existing_key_once():
-    store, keys = Store(), appended_keys(400, commit_ts=2)
+    store, keys = Store(APPEND_ORDER_LEVEL - 1), appended_keys(400, commit_ts=2)
     store.commit(*map(write, keys[:200]))
     result = store.commit(*[append("log/")] * 200)
     assert [outcome.key for outcome in result.results] == keys[200:]
 
 
 def test_an_append_takes_a_key_that_its_transaction_has_freed():
-    store, keys = Store(), appended_keys(6, commit_ts=2)
+    store, keys = Store(APPEND_ORDER_LEVEL - 1), appended_keys(6, commit_ts=2)
     store.commit(*map(write, keys[:5]))
     result = store.commit(append("log/"), delete(keys[3]), append("log/"))
     assert [outcome.key for outcome in result.results] == [keys[5], keys[3]]

@@ -4,7 +4,7 @@ import json
 from itertools import chain
 
 from statehouse_server.core import system_records
-from statehouse_server.core.model import Committed, Kind
+from statehouse_server.core.model import Action, Committed, Kind
 
 from tests.oracle.model import Model
 from tests.oracle.model_rejections import rejection
@@ -51,9 +51,11 @@ class SdkModel(Model):
         """Returns `Committed`, a tuple of conflicts, or the `Reason` for a rejection."""
         txn = transaction(*operations, sequence=1, preconditions=preconditions)
         first = len(self.versions)
+        names = {(operation.agent_id, operation.key) for operation in operations}
+        expiring = {name for name in names if self.has_ttl(*name)}
         result = rejection(self, txn) or self._commit(txn, 0)
         if isinstance(result, Committed):
-            self._track_ttls(operations, result)
+            self._track_ttls(operations, result, expiring)
             for version in self.versions[first:]:
                 self._track_change(version)
         return result
@@ -62,13 +64,19 @@ class SdkModel(Model):
         """The `Reason` why these operations would be rejected; None if they would commit."""
         return rejection(self, transaction(*operations, sequence=1))
 
-    def _track_ttls(self, operations, committed):
+    def _track_ttls(self, operations, committed, expiring):
+        """`expiring` has the agent and key of each value that had a ttl before the commit."""
         results = {result.index: result for result in committed.results}
         for position, operation in enumerate(operations):
             result = results.get(position)
             if not (result and result.skipped):
-                write = operation.agent_id, (result and result.key) or operation.key, self.commit_ts
-                (self.with_ttl.add if operation.ttl_us else self.with_ttl.discard)(write)
+                name = operation.agent_id, (result and result.key) or operation.key
+                if operation.ttl_us or (operation.action == Action.ADD and name in expiring):
+                    expiring.add(name)
+                    self.with_ttl.add((*name, self.commit_ts))
+                else:
+                    expiring.discard(name)
+                    self.with_ttl.discard((*name, self.commit_ts))
 
     def _track_change(self, version):
         namespace, agent, key = version.name

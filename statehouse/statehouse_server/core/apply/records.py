@@ -3,6 +3,8 @@
 Searching both keeps results independent of how log entries are batched.
 """
 
+from bisect import bisect_right, insort
+
 from statehouse_server.core import codec
 from statehouse_server.core.codec import Latest
 from statehouse_server.core.errors import InvariantViolation
@@ -23,6 +25,8 @@ class Records:
         self._puts = puts
         self._batch_versions: dict[bytes, list[Version]] = {}
         """The new versions of each key, oldest first."""
+        self._batch_keys: list[bytes] = []
+        """The keys of `_batch_versions`, sorted."""
         self._puts_scanned = 0
 
     def at(self, key: bytes, commit_ts: int) -> Version | None:
@@ -48,15 +52,30 @@ class Records:
             raise InvariantViolation(f"version {version} of key {names(key)} is not in the store")
         return row
 
+    def last_key(self, end: bytes) -> bytes:
+        """Returns the last key up to `end` that has a version, even a tombstone; empty for none.
+
+        It may be another agent's, or the key of an agent itself.
+        """
+        self._scan_puts()
+        stored = self._rows.last(Table.LATEST, end)
+        count = bisect_right(self._batch_keys, end)
+        return max(stored[0] if stored else b"", self._batch_keys[count - 1] if count else b"")
+
     def _new_versions(self, key: bytes) -> list[Version]:
+        self._scan_puts()
+        return self._batch_versions.get(key, [])
+
+    def _scan_puts(self) -> None:
         puts = self._puts
         for index in range(self._puts_scanned, len(puts)):
             table, row_key, row = puts[index]
             if table == Table.RECORDS:
-                versions = self._batch_versions.setdefault(row_key[:-SUFFIX_BYTES], [])
-                versions.append(_version(row_key, row))
+                key = row_key[:-SUFFIX_BYTES]
+                if key not in self._batch_versions:
+                    insort(self._batch_keys, key)
+                self._batch_versions.setdefault(key, []).append(_version(row_key, row))
         self._puts_scanned = len(puts)
-        return self._batch_versions.get(key, [])
 
 
 def _version(row_key: bytes, row: bytes) -> Version:

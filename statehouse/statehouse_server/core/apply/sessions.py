@@ -35,7 +35,7 @@ results of a few earlier ones.
 """
 
 from statehouse_server.core import codec, limits
-from statehouse_server.core.apply.actions import APPEND_SUFFIX_LENGTH
+from statehouse_server.core.apply.appends import APPEND_SUFFIX_LENGTH
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.codec import (
     Session,
@@ -358,9 +358,11 @@ def result_of_writes(
     for index, operation in enumerate(transaction.operations):
         action = actions.get(index, _NO_ACTION)
         row = action.skipped or next(rows)
-        # The event of an attach has the TTL that it kept.
-        ttl_us = 0 if action.action == Action.ATTACH else action.ttl_us
-        if (operation.action, operation.ttl_us) != (action.action, ttl_us):
+        # The event of an attach or an increment has the TTL that it kept.
+        keeps_ttl = operation.action in (Action.ATTACH, Action.ADD) and not operation.ttl_us
+        if operation.action != action.action or not (
+            keeps_ttl or operation.ttl_us == action.ttl_us
+        ):
             return None
         record = b"" if action.skipped else _record(row, event.commit_ts, records)
         if not _matches(row, operation, action, record):

@@ -1,5 +1,8 @@
 """Applies commands to the state machine, for tests of actions and attachments."""
 
+from msgspec import structs
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
+
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     Writer,
@@ -10,11 +13,13 @@ from tests.oracle.writing import (
 class History:
     """A store with one client."""
 
-    def __init__(self):
+    def __init__(self, level=FEATURE_LEVEL):
         self.store, self.writer = MemoryStore(), Writer()
+        self._level = level
 
     def commit(self, *operations, **options):
-        return self.store.apply(entry_body(self.writer.submit(*operations, **options)))[0][0]
+        body = entry_body(self.writer.submit(*operations, **options))
+        return self.store.apply(structs.replace(body, level=self._level))[0][0]
 
     def value(self, key, agent="a"):
         record = self.store.view().get("default", agent, key)

@@ -3,6 +3,7 @@
 import pytest
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason
+from statehouse_server.core.feature_levels import APPEND_ORDER_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Action, Kind, OperationResult, Rejected
 from statehouse_server.core.system_records import Fork, Label, Removal
@@ -47,6 +48,71 @@ class TestAppends:
         assert history.list_keys() == results(first) + results(second)
         assert [history.value(key) for key in history.list_keys()] == [b"1", b"2", b"3"]
         assert first.versions == (1, 1)
+
+    def test_keys_sort_after_those_of_another_cluster(self, history):
+        history.commit(write("l/0000000000000900-0000"), write("l/0000000000000950-0007"))
+        first = history.commit(append("l/"), append("l/"), append("other/"))
+        assert results(first) == [
+            "l/0000000000000951-0000",
+            "l/0000000000000951-0001",
+            "other/0000000000000002-0002",
+        ]
+        assert results(history.commit(append("l/"))) == ["l/0000000000000952-0000"]
+
+    def test_key_sorts_after_one_that_its_transaction_has_written(self, history):
+        result = history.commit(append("l/"), write("l/0000000000000900-9999"), append("l/"))
+        assert results(result) == ["l/0000000000000001-0000", "l/0000000000000901-0002"]
+
+    def test_a_deleted_key_is_not_used_again(self, history):
+        history.commit(write("l/0000000000000900-0000"))
+        history.commit(delete(*results(history.commit(append("l/")))))
+        assert results(history.commit(append("l/"))) == ["l/0000000000000902-0000"]
+
+    @pytest.mark.parametrize(
+        "other",
+        [
+            *("l/summary", "l/2027-01-05", "l/00000012", "l/9999999999999999-9999", "l/0", "l/"),
+            *("l/1" + "0000000000000005-0000", "l/7/0000000000005000-0000", "l/é", "m/1"),
+        ],
+    )
+    def test_other_keys_neither_move_the_position_nor_hide_the_last_key(self, history, other):
+        assert results(history.commit(write(other), append("l/"))) == ["l/0000000000000001-0001"]
+        assert results(history.commit(append("l/"))) == ["l/0000000000000002-0000"]
+        history.commit(write("l/0000000000000900-0000"), write("l/0000000000000900-0000/vote"))
+        assert results(history.commit(append("l/"))) == ["l/0000000000000901-0000"]
+
+    def test_keys_of_ancestors_and_of_the_same_batch_count_however_the_log_is_split(self):
+        def log():
+            writer = Writer()
+            transactions = [
+                [write("l/0000000000000900-0000"), write("l/2027-01-05")],
+                [append("l/")],
+                [system_operation(Fork("a", 2), agent="f")],
+                [system_operation(Fork("f", 3), agent="g")],
+                [append("l/", agent="g"), append("l/", agent="b")],
+                [append("l/", agent="g")],
+            ]
+            return [entry_body(writer.submit(*operations)) for operations in transactions]
+
+        for steps in splits(6):
+            store = MemoryStore()
+            outcomes = [each for start, end in steps for (each,) in store.apply(*log()[start:end])]
+            assert [key for outcome in outcomes for key in results(outcome)] == [
+                "l/0000000000000901-0000",
+                "l/0000000000000902-0000",
+                "l/0000000000000005-0001",
+                "l/0000000000000903-0000",
+            ]
+
+
+class TestAppendsOfEarlierLevels:
+    @pytest.fixture
+    def history(self):
+        return History(APPEND_ORDER_LEVEL - 1)
+
+    def test_position_is_the_commit_ts(self, history):
+        history.commit(write("l/0000000000000900-0000"))
+        assert results(history.commit(append("l/"))) == ["l/0000000000000002-0000"]
 
     def test_occupied_key_is_skipped_and_order_is_preserved(self, history):
         history.commit(write("l/0000000000000003-0000"), write("l/0000000000000003-0002"))

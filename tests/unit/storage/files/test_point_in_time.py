@@ -40,6 +40,7 @@ from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import (
     START_US,
     Writer,
+    add,
     create,
     delete,
     entry_body,
@@ -187,6 +188,19 @@ def check(copy, head, expected_state):
         assert actual_rows[table] == expected, (copy, table)
     for name in ("commit_ts", "committed_at_us", "chain_hash", "claims"):
         assert getattr(state.head, name) == getattr(head, name), (copy, name)
+
+
+def test_a_counter_that_kept_its_expiry_still_has_a_ttl_after_a_rewind(tmp_path):
+    writer, store = Writer(), OnRocksDB(tmp_path)
+    for operation in (add("n", 1, ttl_us=5 * SECOND_US), add("n", 1), write("n")):
+        store.commit(writer.submit(operation))
+    store.close()
+    (database_dir,) = (tmp_path / "state").glob("db-*")
+    rewind(database_dir, 2)
+    database = Database(database_dir)
+    (ttl,) = [decode_ttl(row) for _, row in database.forward(Table.TTLS, b"", b"")]
+    database.release()
+    assert (ttl.commit_ts, ttl.ttl_us) == (2, 5 * SECOND_US)
 
 
 def test_ttls_and_skipped_writes_are_restored(tmp_path):
