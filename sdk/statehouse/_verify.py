@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from statehouse._shared import notes
 from statehouse._values import manifests
 from statehouse.models.events import (
     ACTIONS,
@@ -70,14 +71,19 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
     ranges: msgspec.Raw = msgspec.Raw()
     actions: tuple[BodyAction, ...] = ()
     provenance: msgspec.Raw = msgspec.Raw()
+    note_digest: bytes = b""
+    """The SHA-256 of the salt and the note, if `metadata` has only what an erasure leaves."""
+    erasable: notes.ErasableAgents = None
+    """For an erasure: the agents that its user could erase."""
 
     def agents(self) -> set[tuple[str, str]]:
-        """Return the namespace and id of each agent that the transaction wrote or read."""
+        """Return the namespace and id of each agent that the body names."""
         rows: list[Any] = [*self.operations]
         rows += [action.skipped for action in self.actions if action.skipped]
         rows += _list_in(self.preconditions) + _list_in(self.ranges)
         for observations_or_links in _list_in(self.provenance):
             rows += observations_or_links
+        rows += [(self.operations[0].namespace, name) for name, _ in self.erasable or ()]
         return {(row[0], row[1]) for row in rows}
 
     def action_names(self) -> list[str]:
@@ -176,7 +182,9 @@ class Chain:
 def check_events(events: Iterable[ReplayEvent], *, complete: bool = False) -> VerificationResult:
     """Verify events against their proofs, without contacting a cluster.
 
-    A value may be missing only if it was trimmed, or if a later one of the events erases it.
+    A value may be missing only if it was trimmed, or if a later one of the events erases it. A
+    note may be missing only if its proof has an erasure that covers it. With `complete`, that must
+    be one of the events.
 
     Args:
         events: Events in commit order, from a replay with `with_proof=True`.
@@ -189,9 +197,10 @@ def check_events(events: Iterable[ReplayEvent], *, complete: bool = False) -> Ve
     """
     count, last_commit_ts, chain_hash, trimmed = 0, 0, GENESIS, 0
     missing_values: list[tuple[int, Operation]] = []
+    missing_notes = _MissingNotes()
     for event in events:
         fault = _check_order(event, last_commit_ts, chain_hash, first=count == 0, complete=complete)
-        fault = fault or check_event(event, complete=complete)
+        fault = fault or check_event(event, complete=complete) or missing_notes.add(event)
         if fault:
             return VerificationResult(
                 count, last_commit_ts, chain_hash, event.commit_ts, fault, trimmed
@@ -207,7 +216,59 @@ def check_events(events: Iterable[ReplayEvent], *, complete: bool = False) -> Ve
             f"{operation.agent_id!r} erases it"
         )
         return VerificationResult(count, last_commit_ts, chain_hash, commit_ts, fault, trimmed)
+    if commit_ts := missing_notes.first_unexplained(complete=complete):
+        fault = "its note is missing, and no later event erases it"
+        return VerificationResult(count, last_commit_ts, chain_hash, commit_ts, fault, trimmed)
     return VerificationResult(count, last_commit_ts, chain_hash, trimmed=trimmed)
+
+
+class _MissingNotes:
+    """The erased notes of a replay whose erasure has not been among its events yet."""
+
+    def __init__(self) -> None:
+        self._by_erasure: dict[int, tuple[bytes, int]] = {}
+        """By an erasure's commit_ts: its hash, and the first commit that names it."""
+        self._masked: list[tuple[int, list[Operation]]] = []
+        """The commits whose notes only a fork has erased, with their operations."""
+
+    def add(self, event: ReplayEvent) -> str | None:
+        """Take the next event, which `check_event` has accepted. Returns a mismatch, or None."""
+        expected_hash, commit_ts = self._by_erasure.pop(event.commit_ts, (event.hash, 0))
+        if expected_hash != event.hash:
+            return f"it is not the erasure that commit {commit_ts} names for its note"
+        if any(isinstance(row.system_change, ErasureChange) for row in event.operations):
+            self._masked = [entry for entry in self._masked if not _masks(event, *entry)]
+        if erasure := erasure_of_note(event):
+            known = self._by_erasure.setdefault(erasure.last, (erasure.hash, event.commit_ts))
+            if known[0] != erasure.hash:
+                return f"its note and that of commit {known[1]} name different erasures as one"
+        elif event.metadata.erased:
+            self._masked.append((event.commit_ts, event.operations))
+        return None
+
+    def first_unexplained(self, *, complete: bool) -> int:
+        """Return the first commit whose erasure had to be among the events, and was not; or 0."""
+        commits = [commit_ts for commit_ts, _ in self._masked]
+        if complete:
+            commits += [commit_ts for _, commit_ts in self._by_erasure.values()]
+        return min(commits, default=0)
+
+
+def erasure_of_note(event: ReplayEvent) -> Link | None:
+    """Return the commit that erased an event's note, by its proof. Raises BodyError."""
+    proof = event.proof and event.proof.note_erasure
+    if proof is None:
+        return None
+    commit_ts = body_of(proof.body).commit_ts
+    return Link(commit_ts, commit_ts, _hash(proof.previous_hash, proof.body), False, proof.body)
+
+
+def _masks(event: ReplayEvent, commit_ts: int, operations: list[Operation]) -> bool:
+    """Return whether the event is a fork's erasure of something that it inherited."""
+    forks = {operation.agent_id for operation in event.operations}
+    return any(
+        write.agent_id not in forks and _erases(event, commit_ts, write) for write in operations
+    )
 
 
 def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
@@ -242,8 +303,10 @@ def check_event(event: ReplayEvent, *, complete: bool = False) -> str | None:
     reported_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
     if (body.commit_ts, body.committed_at_us) != (event.commit_ts, reported_at_us):
         return f"its body belongs to commit {body.commit_ts} at {body.committed_at_us} us"
-    if (body.txn_id, body.metadata) != (event.txn_id, _body_metadata(event.metadata)):
+    if body.txn_id != event.txn_id or not _has_metadata(body, event.metadata, proof):
         return "its transaction id or metadata is not what was committed"
+    if proof.note_erasure is not None and not _erases_note(proof.note_erasure, body):
+        return "its note is missing, and the erasure in its proof does not cover it"
     if body.user != event.user:
         return f"it was committed by the login {body.user!r}, not {event.user!r}"
     if complete and len(event.operations) != len(body.operations):
@@ -332,15 +395,45 @@ def _is_withheld(operation: Operation) -> bool:
     return (operation.erased or operation.trimmed) and is_empty and not operation.deleted
 
 
-def _body_metadata(metadata: Metadata) -> tuple[Any, ...]:
-    return (
-        metadata.actor,
-        metadata.reason,
-        metadata.run_id,
-        metadata.tool_call_id,
-        list(metadata.caused_by),
-        [list(pair) for pair in sorted(metadata.extra.items())],
-    )
+def _has_metadata(body: Body, metadata: Metadata, proof: Proof) -> bool:
+    """Return whether a body has this metadata. An erased note makes no claim about its text."""
+    fields: notes.Fields = metadata.actor, metadata.reason, tuple(sorted(metadata.extra.items()))
+    if metadata.erased:
+        if not body.note_digest or proof.note_salt:
+            return False
+    elif proof.note_erasure is not None:
+        return False
+    elif body.note_digest:
+        fields, note = notes.split(*fields)
+        if _digest(proof.note_salt, notes.encode(note), b"") != body.note_digest:
+            return False
+    elif proof.note_salt:
+        return False
+    actor, reason, extra = fields
+    ids = metadata.run_id, metadata.tool_call_id, list(metadata.caused_by)
+    return body.metadata == (actor, reason, *ids, [list(pair) for pair in extra])
+
+
+def _erases_note(proof: Proof, body: Body) -> bool:
+    """Return whether this is the proof of an erasure that removes the note of a commit."""
+    try:
+        erasure_body = body_of(proof.body)
+        target, record = erasure_body.operations[0], proof.stored[0] or b""
+        digest = _digest(proof.salts[0], record, b"")
+        key, prefix, before = msgspec.json.decode(record, type=tuple[str, str, int])
+    except (ValueError, IndexError):
+        return False
+    if (target.key, target.digest) != ("\0erased", digest):
+        return False
+    erasure = ErasureChange(key, prefix, before or erasure_body.commit_ts)
+    # An erasure of all keys covers every system record; `covers` knows the attributes as "".
+    keys = [
+        "" if row.key == "\0attributes" else row.key
+        for row in body.operations
+        if row.agent_id == target.agent_id
+    ]
+    is_covered = any(erasure.covers(key, body.commit_ts) for key in keys)
+    return is_covered and notes.may_erase(target.namespace, erasure_body.erasable, body.operations)
 
 
 def _body_operation(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:

@@ -74,12 +74,13 @@ class SecureCluster:
         return node
 
     @contextmanager
-    def restored(self, backup, *options):
+    def restored(self, backup, *options, erased=None):
         """Yield a new single-node cluster restored from the backup, with the same users."""
         node = LocalCluster(self.directory / "restored", nodes=1).node(1)
         flags = ["--listen", node.client_address, "--peer-listen", node.peer_address]
         flags += ["--name", node.name, "--data", str(node.data)]
-        restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *flags, *options]
+        flags += ["--erased", str(erased)] if erased else ["--no-erasures"]
+        restore = [*DAEMON[:-2], "restore", str(backup), *flags, *options]
         result = subprocess.run(restore, check=True, capture_output=True, text=True, timeout=60)
         self.restore_warnings = result.stderr
         self.start(node, "--peers", f"{node.name}={node.peer_address}")

@@ -246,6 +246,7 @@ def _erasure_of(row: history.ErasureRecord) -> ErasureRecord:
         reason=row.reason,
         login=row.login,
         actor=row.actor if row.login else "",
+        erasable=tuple((pattern.name, pattern.exact) for pattern in row.erasable),
         covers_epoch=row.covers_epoch,
         covers_commit_ts=row.covers_commit_ts,
     )

@@ -29,6 +29,8 @@ class ErasureRecord:
         covers_commit_ts: The last commit whose values are erased.
         login: The authenticated user, or empty if the node did not require authentication.
         actor: With a `login`, who erased as stated by the client.
+        erasable: The agents that this user could erase, which decides the notes that go: each a
+            name, and whether it is a whole name instead of a prefix. Empty for the whole namespace.
     """
 
     commit_ts: int
@@ -41,9 +43,10 @@ class ErasureRecord:
     reason: str
     covers_epoch: int
     covers_commit_ts: int
-    # A log may have one erasure with and without these, because 0.9.0 did not write them.
+    # A log may have one erasure with and without these, because earlier releases omit them.
     login: str = field(default="", compare=False)
     actor: str = field(default="", compare=False)
+    erasable: tuple[tuple[str, bool], ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,6 +88,8 @@ def _fields_of(export: ErasureExport) -> bytes:
     for erasure in document["erasures"]:
         if not erasure["login"]:
             del erasure["login"], erasure["actor"]
+        if not erasure["erasable"]:
+            del erasure["erasable"]
     return msgspec.json.encode(document)[1:-1]
 
 

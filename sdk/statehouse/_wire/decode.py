@@ -107,6 +107,7 @@ def metadata_of(message: state_pb2.Metadata) -> Metadata:
         message.tool_call_id,
         tuple(causes) if causes else (),
         dict(extra) if extra else {},
+        message.erased,
     )
 
 
@@ -145,7 +146,15 @@ def _proof_of(event: state_pb2.Event) -> Proof:
     stored = (getattr(value, value.WhichOneof("kind") or "", None) for value in values)
     salts = (operation.salt for operation in event.operations)
     gap = event.follows_trimmed_from, event.hash_before_trimmed
-    return Proof(event.previous_hash, event.body, tuple(stored), tuple(salts), *gap)
+    note = event.note_salt, _erasure_proof_of(event)
+    return Proof(event.previous_hash, event.body, tuple(stored), tuple(salts), *gap, *note)
+
+
+def _erasure_proof_of(event: state_pb2.Event) -> Proof | None:
+    if not event.HasField("note_erasure"):
+        return None
+    erasure = event.note_erasure
+    return Proof(erasure.previous_hash, erasure.body, (erasure.record,), (erasure.salt,))
 
 
 def operation_of(operation: state_pb2.EventOperation) -> Operation:

@@ -26,7 +26,9 @@ from statehouse.models.history import Head
 from statehouse.models.state import bytes_of
 
 KIND = "statehouse history"
-FORMAT = 3
+FORMAT = 4
+_READABLE_FORMATS = (3, FORMAT)
+"""Format 3 has no notes apart from the body."""
 
 _EVENT_FIELDS = frozenset(
     [
@@ -35,12 +37,15 @@ _EVENT_FIELDS = frozenset(
         "committed_at",
         "hash",
         "metadata",
+        "note_erasure",
+        "note_salt",
         "operations",
         "previous_hash",
         "txn_id",
         "user",
     ]
 )
+_ERASURE_FIELDS = frozenset(["body", "previous_hash", "record", "salt"])
 _OPERATION_FIELDS = frozenset(
     ["action", "agent_id", "erased", "namespace", "salt", "trimmed", "version"]
 )
@@ -84,7 +89,7 @@ def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
         ) from None
     if header.get("kind") != KIND:
         raise HistoryFileError("not a history file; create one with `statehousectl dump --history`")
-    if header.get("format") != FORMAT:
+    if header.get("format") not in _READABLE_FORMATS:
         raise HistoryFileError(
             f"unsupported format {header.get('format')!r}, expected {FORMAT}; use "
             "the release that wrote it"
@@ -182,12 +187,31 @@ def _event_to_dict(event: ReplayEvent) -> dict[str, Any]:
     fields = event.to_dict()
     # Each operation carries its own scope, because a fork's early events belong to its ancestors.
     del fields["namespace"], fields["agent_id"]
+    if proof.note_salt:
+        fields["note_salt"] = proof.note_salt.hex()
+    if proof.note_erasure is not None:
+        fields["note_erasure"] = _erasure_to_dict(proof.note_erasure)
     return {
         **fields,
         "operations": [_operation_to_dict(*operation) for operation in operations],
         "previous_hash": proof.previous_hash.hex(),
         "body": _base64(proof.body),
     }
+
+
+def _erasure_to_dict(proof: Proof) -> dict[str, Any]:
+    return {
+        "previous_hash": proof.previous_hash.hex(),
+        "body": _base64(proof.body),
+        "record": (proof.stored[0] or b"").decode(),
+        "salt": proof.salts[0].hex(),
+    }
+
+
+def _erasure_from_dict(row: dict[str, Any]) -> Proof:
+    _reject_unknown_fields(row, _ERASURE_FIELDS)
+    record, salt = row["record"].encode(), bytes.fromhex(row["salt"])
+    return Proof(bytes.fromhex(row["previous_hash"]), _bytes(row["body"]), (record,), (salt,))
 
 
 def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) -> dict[str, Any]:
@@ -227,6 +251,8 @@ def _event_from_dict(row: dict[str, Any], header: dict[str, Any]) -> ReplayEvent
             _bytes(row["body"]),
             tuple(stored for _, stored in operations),
             tuple(bytes.fromhex(operation.get("salt", "")) for operation in row["operations"]),
+            note_salt=bytes.fromhex(row.get("note_salt", "")),
+            note_erasure=_erasure_from_dict(row["note_erasure"]) if "note_erasure" in row else None,
         ),
     )
 

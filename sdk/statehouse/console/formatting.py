@@ -247,6 +247,8 @@ def has_author(event: ReplayEvent) -> bool:
     """Return whether to say who made a commit. Expiries, leases and effects often have none."""
     if event.metadata.actor or event.user or not event.operations:
         return True
+    if event.metadata.erased:
+        return False
     return not is_effect(event.metadata) and not all(
         operation.action == "expire" or isinstance(operation.system_change, LeaseChange)
         for operation in event.operations
@@ -275,7 +277,8 @@ def headline(event: ReplayEvent) -> str:
     first, other_count = event.operations[0], len(event.operations) - 1
     verb = "deleted" if first.deleted else "wrote"
     label = format_system_change(first) if first.system_change else f"{verb} {first.key}"
-    return f"{label} and {other_count} more" if other_count else label
+    summary = f"{label} and {other_count} more" if other_count else label
+    return f"{summary} (note erased)" if event.metadata.erased else summary
 
 
 def number_in(text: str) -> int | None:

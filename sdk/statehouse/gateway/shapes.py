@@ -26,6 +26,7 @@ class Metadata(TypedDict, total=False):
     tool_call_id: str
     caused_by: list[int]
     extra: dict[str, str]
+    erased: bool
 
 
 class PastRecord(StoredValue):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from statehouse._values.formatting import counted
 from statehouse.models.state import Model
 
 
@@ -103,6 +105,12 @@ class ErasureStatus(Model):
         remaining: The first 100 related agents that may still hold the values.
         incomplete: Whether there may be more copies than `remaining` lists, because there are too
             many or the caller may not see them.
+        note_count: The number of commits to those keys that lose their note, which is their
+            `actor`, `reason` and `extra`.
+        shared_note_count: How many of those commits also wrote a value that stays.
+        denied_note_count: The number of notes that stay because their commit also wrote another
+            namespace, or an agent that the caller may not erase.
+        old_note_count: The number of notes that stay because they are from before feature level 7.
     """
 
     commit_ts: int
@@ -122,3 +130,31 @@ class ErasureStatus(Model):
     forks: tuple[ErasureStatus, ...] = ()
     remaining: tuple[RemainingCopy, ...] = ()
     incomplete: bool = False
+    note_count: int = 0
+    shared_note_count: int = 0
+    denied_note_count: int = 0
+    old_note_count: int = 0
+
+
+def describe_notes(erasure: ErasureStatus) -> Iterator[str]:
+    """Yield a line for each count of notes, of an erasure and its forks, that is not 0."""
+    erasures = erasure, *erasure.forks
+    if count := sum(part.note_count for part in erasures):
+        verb = "would erase" if erasure.dry_run else "erased"
+        line = f"{verb} the notes (actor, reason, extra) of {counted(count, 'commit')}"
+        shared_count = sum(part.shared_note_count for part in erasures)
+        yield (
+            f"{line}; {shared_count:,} of them also wrote values that stay"
+            if shared_count
+            else line
+        )
+    if count := sum(part.denied_note_count for part in erasures):
+        yield (
+            f"not erased: the notes of {counted(count, 'commit')} that also wrote another"
+            " namespace, or an agent that you may not erase"
+        )
+    if count := sum(part.old_note_count for part in erasures):
+        yield (
+            f"not erased: the notes of {counted(count, 'commit')} from before feature level 7,"
+            " whose hashes cover the text"
+        )

@@ -26,6 +26,11 @@ class TextMatch(Model):
         texts: The indexes of the texts that occur there.
         is_current: Whether it is part of the latest state, rather than only of the history.
         is_inherited: Whether the agent is a fork that reads this from an ancestor.
+        note: Empty unless the text is in a commit's note: its `actor`, `reason` or `extra`. Then
+            `erasable` if an erasure of one of the commit's writes removes it; `denied` if the
+            commit also wrote another namespace, or an agent that the caller may not erase; `old` if
+            it is from before feature level 7; `permanent` if it is an erasure, or wrote no agent.
+        written_keys: For an `erasable` note, the keys that its commit wrote in this agent.
     """
 
     agent_id: str
@@ -36,6 +41,8 @@ class TextMatch(Model):
     texts: tuple[int, ...]
     is_current: bool
     is_inherited: bool
+    note: Literal["", "erasable", "denied", "old", "permanent"] = ""
+    written_keys: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from msgspec import Struct
+from statehouse._shared.notes import ErasableAgents
 
 
 class Kind(IntEnum):
@@ -143,6 +144,10 @@ class Metadata(Struct, frozen=True, array_like=True, gc=False):
     extra: tuple[tuple[str, str], ...] = ()
 
 
+class ErasedMetadata(Metadata, frozen=True):
+    """What is left of a commit's metadata after the erasure of its note. It is never stored."""
+
+
 class Transaction(Struct, frozen=True, array_like=True, gc=False):
     """A client's transaction. Retries of one op id have the same canonical bytes."""
 
@@ -229,6 +234,8 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     idempotency_key: IdempotencyKey | None = None
     upload: UploadCommand | bytes | None = None
     """The id of the upload with the transaction's large values, or a command instead of one."""
+    erasable: ErasableAgents = None
+    """For an erasure: what its user may erase. The leader decides, so that all members agree."""
 
 
 class Ancestor(Struct, frozen=True, array_like=True, gc=False):
@@ -380,7 +387,11 @@ class EventBody(Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[KeyRange, ...] = ()
     actions: tuple[ActionRow, ...] = ()
     provenance: Provenance | None = None
-    """Omitted from the encoding if None."""
+    """Like the later fields, omitted from the encoding if it and all of those are unset."""
+    note_digest: bytes = b""
+    """SHA-256 of the row of its note, if that is stored apart from `metadata`; see notes.py."""
+    erasable: ErasableAgents = None
+    """For an erasure: as in its `Submission`."""
 
 
 class ReadRow(Struct, frozen=True, gc=False):
@@ -408,6 +419,23 @@ class Context(Struct, frozen=True, gc=False):
     """The previous record for each operation in scope; None if absent or a system record."""
 
 
+class ErasureProof(Struct, frozen=True, gc=False):
+    """The inputs of the hash of an erasure's event."""
+
+    previous_hash: bytes
+    body: bytes
+    record: bytes
+    """The value of its system record."""
+    salt: bytes
+
+
+class NoteProof(Struct, frozen=True, gc=False):
+    """The salt of a note, or the erasure that removed it. A note that a fork masks has neither."""
+
+    salt: bytes = b""
+    erasure: ErasureProof | None = None
+
+
 class Event(Struct, frozen=True, gc=False):
     """One committed transaction, or the part of it in the reader's scope.
 
@@ -421,6 +449,8 @@ class Event(Struct, frozen=True, gc=False):
     """The value of each of these operations; empty if the reader did not ask for values."""
     hash: bytes
     """SHA-256 of the previous event's hash and the SHA-256 of this event's canonical bytes."""
+    metadata: Metadata
+    """That of the body, together with its note."""
     previous_hash: bytes = b""
     """Like `canonical`, set only if the reader asked for proofs."""
     canonical: bytes = b""
@@ -434,6 +464,7 @@ class Event(Struct, frozen=True, gc=False):
     """In proofs, if the preceding events were trimmed: their first commit_ts and previous hash."""
     erases_through: int = 0
     """For an ancestor's erasure in a fork's events: the last commit_ts inherited from it."""
+    note_proof: NoteProof | None = None
 
     @property
     def commit_ts(self) -> int:
@@ -446,10 +477,6 @@ class Event(Struct, frozen=True, gc=False):
     @property
     def txn_id(self) -> str:
         return self.body.txn_id
-
-    @property
-    def metadata(self) -> Metadata:
-        return self.body.metadata
 
     @property
     def actions(self) -> list[ActionRow | None]:

@@ -3,6 +3,7 @@
 import uuid
 from collections.abc import Sequence
 
+from statehouse._shared.notes import ErasableAgents
 from statehouse_cluster.interfaces import Entry, Position
 
 from statehouse_server.core import codec, system_records
@@ -21,12 +22,18 @@ def append(store: state_store.StateStore, *commands: bytes) -> Sequence[CommitRe
 
 
 def commit_system_record(
-    store: state_store.StateStore, namespace: str, agent_id: str, record: SystemRecord, reason: str
+    store: state_store.StateStore,
+    namespace: str,
+    agent_id: str,
+    record: SystemRecord,
+    reason: str,
+    erasable: ErasableAgents = None,
 ) -> CommitResult:
     """Commit a system record on behalf of the restore. Raises RequestError if it is invalid."""
     operation = system_records.operation_of(namespace, agent_id, record)
     metadata = Metadata("statehoused restore", reason)
     transaction = Transaction(uuid.uuid4().bytes, 1, "", (operation,), metadata=metadata)
     encoded = check_transaction(transaction, frozenset([0]))
-    [result] = append(store, codec.encode_submission(Submission(store.head.commit_ts, 0, encoded)))
+    submission = Submission(store.head.commit_ts, 0, encoded, erasable=erasable)
+    [result] = append(store, codec.encode_submission(submission))
     return result

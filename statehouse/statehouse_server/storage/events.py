@@ -32,8 +32,9 @@ from statehouse_server.core.keys import (
     terminated,
     u64,
 )
-from statehouse_server.core.model import Event, EventBody, EventOperationRow
+from statehouse_server.core.model import Event, EventBody, EventOperationRow, Metadata
 from statehouse_server.core.pauses import Pause
+from statehouse_server.storage import notes
 from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
@@ -225,7 +226,12 @@ class Events:
         if row is None or is_compacted_range(row):
             return trimmed_event(self._rows, commit_ts)
         body = codec.decode_event(row)
-        return Event(body, body.operations, (OMITTED,) * len(body.operations), row[:HASH_BYTES])
+        values = (OMITTED,) * len(body.operations)
+        return Event(body, body.operations, values, row[:HASH_BYTES], self.metadata(body))
+
+    def metadata(self, body: EventBody) -> Metadata:
+        """Reads the metadata of an event, with its note."""
+        return notes.metadata_of(self._rows, body)
 
     def value(self, operation: EventOperationRow, commit_ts: int) -> bytes:
         """Reads the value that an operation wrote."""
@@ -488,6 +494,8 @@ class Events:
     ) -> Iterator[Event]:
         end, previous_ts, previous_hash = 0, 0, GENESIS
         read_all = None not in prefetched
+        with_notes = [body.commit_ts for _, body, _ in matches if body.note_digest]
+        note_rows = iter(notes.note_rows(self._rows, with_notes))
         for row, body, operations in matches:
             begin, end = end, end + len(operations)
             values: Sequence[bytes] = prefetched[begin:end]  # type: ignore[assignment]  # see below
@@ -497,8 +505,14 @@ class Events:
                     self.value(operation, commit_ts) if value is None else value
                     for operation, value in zip(operations, values, strict=True)
                 ]
+            metadata, note = body.metadata, None
+            if body.note_digest:
+                note = next(note_rows) or notes.note_row(self._rows, commit_ts)
+                if note is None:
+                    continue  # The event was trimmed since it was read.
+                metadata = notes.with_note(metadata, note)
             if not with_proof:
-                yield Event(body, operations, values, chain_hash)
+                yield Event(body, operations, values, chain_hash, metadata)
                 continue
             gap = _NO_GAP
             if previous_ts != commit_ts - 1:
@@ -510,7 +524,16 @@ class Events:
                 gap = (compacted.first, compacted.previous_hash) if compacted else _NO_GAP
             salts = [salt_of(self._rows, operation, commit_ts) for operation in operations]
             proof = previous_hash, row[HASH_BYTES:], salts
-            yield Event(body, operations, values, chain_hash, *proof, trimmed_before=gap)
+            yield Event(
+                body,
+                operations,
+                values,
+                chain_hash,
+                metadata,
+                *proof,
+                trimmed_before=gap,
+                note_proof=None if note is None else notes.proof_of(self._rows, note),
+            )
             previous_ts, previous_hash = commit_ts, chain_hash
 
 

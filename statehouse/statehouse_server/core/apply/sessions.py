@@ -34,8 +34,9 @@ once they are older than DEDUP_WINDOW_US in commit time. Applying an entry delet
 results of a few earlier ones.
 """
 
-from statehouse_server.core import codec, limits
+from statehouse_server.core import codec, limits, notes
 from statehouse_server.core.apply.appends import APPEND_SUFFIX_LENGTH
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.codec import (
     Session,
@@ -66,6 +67,7 @@ from statehouse_server.core.model import (
     EventBody,
     EventOperationRow,
     Kind,
+    Metadata,
     Operation,
     OperationResult,
     Rejected,
@@ -326,18 +328,24 @@ def _too_old(sequence: int) -> Rejected:
 
 
 def original_result(
-    event: EventBody, transaction: Transaction, user: str, records: Records
+    event: EventBody, transaction: Transaction, user: str, commits: Commits
 ) -> Committed | None:
     """Returns the original result, or None if `transaction` differs from the event's."""
     if (
         event.txn_id != transaction.txn_id
         or event.user != user
-        or event.metadata != transaction.metadata
+        or not _has_metadata(event, transaction.metadata, commits)
         or event.preconditions != transaction.preconditions
         or event.ranges != transaction.ranges
     ):
         return None
-    return result_of_writes(event, transaction, records)
+    return result_of_writes(event, transaction, commits.records)
+
+
+def _has_metadata(event: EventBody, metadata: Metadata, commits: Commits) -> bool:
+    if not event.note_digest:
+        return event.metadata == metadata
+    return notes.is_same(event, commits.note_row(event.commit_ts), metadata)
 
 
 def result_of_writes(

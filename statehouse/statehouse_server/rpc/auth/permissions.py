@@ -7,6 +7,8 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final, NamedTuple
 
+from statehouse._shared.notes import ErasableAgents
+
 from statehouse_server.core.access import (
     ADMIN,
     BUILT_IN,
@@ -116,6 +118,13 @@ class Permissions:
                 if is_within_prefix or grant.covers(READ, namespace, prefix, exact=False):
                     return True
         return False
+
+    def erasable_agents(self, namespace: str) -> ErasableAgents:
+        if Requirement(ERASE, namespace, "", False).is_in(self.grants):
+            return None
+        grants = [grant for grant in self.grants if grant.namespace == namespace]
+        agents = {(grant.agents, grant.exact) for grant in grants if ERASE in grant.verbs}
+        return tuple(sorted(agents))
 
     def may_write_any(self) -> bool:
         """Whether the user may write to at least one agent."""

@@ -183,4 +183,5 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         request.with_before,
         request.preview_bytes if request.HasField("preview_bytes") else None,
         complete=request.HasField("start") and not request.skip_trimmed,
+        checks_notes=request.checks_notes,
     )

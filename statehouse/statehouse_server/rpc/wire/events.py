@@ -57,8 +57,8 @@ def event_field(event: Event) -> bytes:
     middle_fields = (
         _operation(rows[0], values[0]) if is_single else b"".join(map(_operation, rows, values))
     )
-    if body.metadata != _NO_METADATA:
-        middle_fields = _length_delimited(b"\x22", _metadata(body.metadata)) + middle_fields
+    if event.metadata != _NO_METADATA:
+        middle_fields = _metadata(event.metadata) + middle_fields
     if body.user:
         middle_fields += _length_delimited(b"\x4a", body.user.encode())
     encoded = b"\x08%b\x10%b\x1a%b%b%b%b%b" % (
@@ -132,6 +132,6 @@ def _value_tags(kind: int, size_bytes: int) -> bytes:
 
 @lru_cache(maxsize=64)
 def _metadata(metadata: Metadata) -> bytes:
-    """Encode metadata; most transactions of an agent share theirs."""
+    """Encode metadata as a field of an event; most transactions of an agent share theirs."""
     message = state.metadata_to_wire(metadata)
-    return b"" if message is None else message.SerializeToString()
+    return b"" if message is None else _length_delimited(b"\x22", message.SerializeToString())

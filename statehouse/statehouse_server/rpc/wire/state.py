@@ -16,11 +16,13 @@ from statehouse_server.core.codec import (
 )
 from statehouse_server.core.model import (
     Context,
+    ErasedMetadata,
     Event,
     EventOperation,
     KeyRange,
     Kind,
     Metadata,
+    NoteProof,
     ReadRow,
     Record,
 )
@@ -102,8 +104,16 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
     if event.canonical:
         message.previous_hash, message.body = event.previous_hash, event.canonical
         message.follows_trimmed_from, message.hash_before_trimmed = event.trimmed_before
+        if event.note_proof is not None:
+            _fill_note_proof(message, event.note_proof)
     elif event.trimmed_from:
         message.previous_hash, message.trimmed_from = event.previous_hash, event.trimmed_from
+
+
+def _fill_note_proof(message: state_pb2.Event, proof: NoteProof) -> None:
+    message.note_salt = proof.salt
+    if proof.erasure is not None:
+        message.note_erasure.CopyFrom(state_pb2.ErasureProof(**structs.asdict(proof.erasure)))
 
 
 def _fill_context(message: state_pb2.Event, context: Context) -> None:
@@ -190,6 +200,8 @@ def fill_metadata(message: state_pb2.Metadata, metadata: Metadata) -> None:
         message.caused_by.extend(metadata.caused_by)
     if metadata.extra:
         message.extra.update(dict(metadata.extra))
+    if type(metadata) is ErasedMetadata:
+        message.erased = True
 
 
 def metadata_to_wire(metadata: Metadata) -> state_pb2.Metadata | None:

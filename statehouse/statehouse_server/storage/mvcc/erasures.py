@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import structs
 
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.erasures import DONE, StoredErasure, decode_job, done_key, erasures_of
 from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
@@ -26,7 +26,7 @@ from statehouse_server.core.keys import (
     record_key,
     terminated,
 )
-from statehouse_server.core.model import Event, EventOperationRow, Kind, Record
+from statehouse_server.core.model import Event, EventOperationRow, Kind, NoteProof, Record
 from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
@@ -194,7 +194,13 @@ def with_erasures(
 
 
 def masked_event(event: Event, segments: Sequence[LineageSegment]) -> Event:
-    """Returns an event without the values that these segments mask."""
+    """Returns an event without the values that these segments mask, and without their note."""
+    # The reader of a proof must also receive the erasure, which its prefix may exclude.
+    written = event.rows if event.canonical else event.body.operations
+    if event.body.note_digest and any(
+        _is_masked(row, event.commit_ts, segments) for row in written
+    ):
+        event = _without_note(event)
     hidden = [_is_masked_write(row, event.commit_ts, segments) for row in event.rows]
     if any(hidden):
         values = zip(hidden, event.values, strict=True)
@@ -207,6 +213,12 @@ def masked_event(event: Event, segments: Sequence[LineageSegment]) -> Event:
     return event
 
 
+def _without_note(event: Event) -> Event:
+    proof = event.note_proof and NoteProof(erasure=event.note_proof.erasure)
+    metadata = notes.without_note(event.body.metadata)
+    return structs.replace(event, metadata=metadata, note_proof=proof)
+
+
 def _segment_at(segments: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
     """Returns the segment that a commit belongs to, if it belongs to any."""
     return next(
@@ -217,9 +229,13 @@ def _segment_at(segments: Sequence[LineageSegment], commit_ts: int) -> LineageSe
 def _is_masked_write(
     row: EventOperationRow, commit_ts: int, segments: Sequence[LineageSegment]
 ) -> bool:
+    return row.kind != _TOMBSTONE and _is_masked(row, commit_ts, segments)
+
+
+def _is_masked(row: EventOperationRow, commit_ts: int, segments: Sequence[LineageSegment]) -> bool:
     segment = _segment_at(segments, commit_ts)
     return (
-        row.kind != _TOMBSTONE
+        bool(segment.mask)
         and segment.agent == terminated(row.namespace) + terminated(row.agent_id)
         and segment.mask.covers(terminated(row.key), commit_ts)
     )

@@ -94,5 +94,5 @@ def trimmed_event(rows: Rows, commit_ts: int) -> Event:
 def compacted_event(compacted: CompactedRange) -> Event:
     """Returns the placeholder for a range of trimmed events."""
     body = EventBody(compacted.last, compacted.committed_at_us, "", b"", 0, _NO_METADATA, (), ())
-    hashes = compacted.hash, compacted.previous_hash
-    return Event(body, (), (), *hashes, trimmed_from=compacted.first)
+    fields = compacted.hash, _NO_METADATA, compacted.previous_hash
+    return Event(body, (), (), *fields, trimmed_from=compacted.first)
