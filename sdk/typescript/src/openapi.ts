@@ -648,6 +648,7 @@ export interface components {
         Metadata: {
             actor?: string;
             caused_by?: number[];
+            erased?: boolean;
             extra?: {
                 [key: string]: string;
             };
@@ -2281,6 +2282,12 @@ export interface components {
          *         remaining: The first 100 related agents that may still hold the values.
          *         incomplete: Whether there may be more copies than `remaining` lists, because there are too
          *             many or the caller may not see them.
+         *         note_count: The number of commits to those keys that lose their note, which is their
+         *             `actor`, `reason` and `extra`.
+         *         shared_note_count: How many of those commits also wrote a value that stays.
+         *         denied_note_count: The number of notes that stay because their commit also wrote another
+         *             namespace, or an agent that the caller may not erase.
+         *         old_note_count: The number of notes that stay because they are from before feature level 7.
          */
         ErasureStatus: {
             commit_ts: number;
@@ -2314,6 +2321,14 @@ export interface components {
             remaining?: components["schemas"]["RemainingCopy"][];
             /** @default false */
             incomplete?: boolean;
+            /** @default 0 */
+            note_count?: number;
+            /** @default 0 */
+            shared_note_count?: number;
+            /** @default 0 */
+            denied_note_count?: number;
+            /** @default 0 */
+            old_note_count?: number;
         };
         /**
          * RemainingCopy
