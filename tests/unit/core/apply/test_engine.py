@@ -109,7 +109,8 @@ def test_event_contains_the_whole_transaction(store):
     apply(store, Writer(2).submit(), submission(txn))
     body = codec.decode_event(store.rows.get(Table.EVENTS, (2).to_bytes(8, "big")))
     assert (body.txn_id, body.client_id, body.sequence) == ("name", txn.client_id, 9)
-    assert (body.metadata, body.preconditions) == (metadata, (precondition,))
+    without_note = Metadata("", "", "run", "call", (1,))
+    assert (body.metadata, body.preconditions) == (without_note, (precondition,))
     _, event = store.view().events()
     assert (event.txn_id, event.metadata, event.operations[0].value) == ("name", metadata, b"7")
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
-from statehouse_server.core import system_records
+from statehouse_server.core import notes, system_records
 from statehouse_server.core.model import Event, EventBody, EventOperationRow, Kind, Metadata
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.events import event_field, replay_response
@@ -69,12 +69,17 @@ bodies = st.builds(
 )
 hashes = st.binary(min_size=32, max_size=32)
 events = st.builds(
-    lambda body, pairs, *hashed: Event(
-        body, tuple(row for row, _ in pairs), tuple(value for _, value in pairs), *hashed
+    lambda body, pairs, event_hash, is_erased: Event(
+        body,
+        tuple(row for row, _ in pairs),
+        tuple(value for _, value in pairs),
+        event_hash,
+        notes.without_note(body.metadata) if is_erased else body.metadata,
     ),
     bodies,
     st.lists(writes | deletes | system_operations, max_size=4),
     hashes,
+    st.booleans(),
 )
 events_with_proofs = st.builds(
     lambda event, previous, canonical: structs.replace(

@@ -12,7 +12,7 @@ from statehouse_server.rpc.wire.previews import truncate_event
 def test_missing_value_is_reported_at_any_preview_length(value, field):
     row = EventOperationRow("ns", "a", "k", 1, Kind.JSON.value, b"")
     body = EventBody(1, 1, "t", b"", 1, Metadata(), (), (row,))
-    event = truncate_event(Event(body, (row,), (value,), bytes(32)), 2)
+    event = truncate_event(Event(body, (row,), (value,), bytes(32), body.metadata), 2)
     response = state_pb2.ReplayResponse.FromString(replay_response([event_field(event)], 1))
     (operation,) = response.events[0].operations
     assert getattr(operation, field)
