@@ -27,6 +27,9 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE, FileLostError
 from statehouse_cluster.interfaces import StateMachine
 
+SEGMENT_CHECK_INTERVAL_S: Final = 0.02
+"""Between the checks before the journal's writes. One before each would slow commits by 3 %."""
+
 _INTERVAL_S: Final = 1.0
 _SETTLE_S: Final = 0.3
 """Lets the other program finish: `rm -r` and `git checkout` also begin by deleting a few files."""

@@ -34,7 +34,7 @@ from statehouse_cluster.raft import version_check
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.recovery import InstallMarker, bootstrap, configuration_on_disk, reconcile
-from statehouse_cluster.restart_check import RestartCheck
+from statehouse_cluster.restart_check import SEGMENT_CHECK_INTERVAL_S, RestartCheck
 from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
@@ -273,6 +273,7 @@ def _assemble(
     files = settings.directory.files
     identity, journal, marker = open_disk(settings, identity, machine, files, report)
     journal.is_temporary = settings.directory.is_temporary
+    journal.presence_check_interval_s = SEGMENT_CHECK_INTERVAL_S
     poller = Poller()
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)

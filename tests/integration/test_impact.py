@@ -83,7 +83,11 @@ def test_observations_beyond_the_limit_are_marked_as_omitted(client):
             tx.put("clerk", "decision", "yes")
         root = client.explain("clerk", "decision").root
         assert len(root.reads) in expected
-        assert root.metadata.extra == {"a": "b", "provenance.truncated": "true"}
+        assert root.metadata.extra == {
+            "a": "b",
+            "provenance.truncated": "true",
+            "statehouse.keep": "provenance.truncated",
+        }
         assert root.metadata.reason == "many"
 
 

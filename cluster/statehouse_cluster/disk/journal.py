@@ -12,12 +12,13 @@ record.py distinguishes a torn tail from corruption; `_open_directory` handles b
 After an I/O error the journal is unusable and the process must exit: it is unknown what was
 written, and a second fsync could succeed although the kernel has dropped the dirty pages.
 
-Writing to a deleted file succeeds, so each flush first checks that its segment is still in place.
+Writing to a deleted file succeeds, so a flush first checks that its segment is still in place.
 If not, it raises FileLostError, and the journal stays usable for `rebuild`.
 
 Not thread-safe. While `run_long` is in progress, the owning thread may read but must not write.
 """
 
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -96,6 +97,9 @@ class Journal:
         """Whether small writes go through `run_long`, too."""
         self.is_temporary = False
         """Whether it is never opened again, and so may go on writing to a deleted file."""
+        self.presence_check_interval_s = 0.0
+        """How long after a check of the open segment a flush may go without one."""
+        self._presence_check_due_at = 0.0
         self.flush_count = 0
         """The number of batches written and synced."""
 
@@ -187,10 +191,12 @@ class Journal:
         if not self._pending:
             return
         segment = self._segments[-1]
-        if segment.presence(self._files) is not Presence.INTACT and not self.is_temporary:
-            raise FileLostError(segment.path)
+        is_full = segment.size_bytes >= self._segment_bytes and len(segment) > 0
+        # Closing a deleted segment would discard its entries.
+        if is_full or time.monotonic() >= self._presence_check_due_at:
+            self._check_presence(segment)
         with self._disk():
-            if segment.size_bytes >= self._segment_bytes and len(segment):
+            if is_full:
                 segment = self._begin_segment(segment)
             segment.write_batch(self._files, self._pending, self.run_long, is_slow=self.is_slow)
         for entry in self._pending:
@@ -330,6 +336,12 @@ class Journal:
     @property
     def _flushed_index(self) -> int:
         return self.last_index - len(self._pending)
+
+    def _check_presence(self, segment: Segment) -> None:
+        is_lost = segment.presence(self._files) is not Presence.INTACT
+        if (is_lost or segment.has_lost_header(self._files)) and not self.is_temporary:
+            raise FileLostError(segment.path)
+        self._presence_check_due_at = time.monotonic() + self.presence_check_interval_s
 
     def _segment_of(self, index: int) -> Segment:
         last = self._segments[-1]

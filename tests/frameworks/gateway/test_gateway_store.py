@@ -140,7 +140,12 @@ def test_a_saver_in_another_cluster_gets_no_receipts_and_no_links(client, gatewa
     response = send(gateway, "once", *operations, step=step("another", client.namespace))
     assert (response["reads"], response["store_writes"]) == ([], [])
     write = client.explain(AGENT, ":b").root
-    assert write.metadata.extra == {"thread_id": "t", "node": "node", "step": "1"}
+    assert write.metadata.extra == {
+        "thread_id": "t",
+        "node": "node",
+        "step": "1",
+        "statehouse.keep": "actor reason thread_id node step",
+    }
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """A node whose journal was deleted restarts with all that it has acknowledged, or not at all."""
 
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -115,6 +115,26 @@ def test_no_entry_is_flushed_into_a_lost_segment(member, damage):
         member.journal.flush()
     member.save()
     assert member.journal.last_index == LAST
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, rotate])
+def test_entries_flushed_between_two_checks_are_saved(member, damage):
+    journal, last = member.journal, LAST + 1
+    journal.presence_check_interval_s = 3600
+    journal.append(payload(last), last, 1)
+    journal.flush()
+    damage(sorted(member.directory.journal.glob("*.log"))[-1])
+    with suppress(FileLostError):  # At the latest when the segment is full.
+        for index in range(last + 1, last + 100):
+            journal.append(payload(index), index, 1)
+            journal.flush()
+            last = index
+
+    assert LAST + 1 < last < LAST + 50
+    assert "nothing is lost" in member.save()
+    with closing(member.open_journal()) as saved:
+        kept = [entry.payload for entry in saved.view(APPLIED + 1, saved.last_index + 1)]
+    assert kept == [payload(index) for index in range(APPLIED + 1, last + 1)]
 
 
 def test_segment_that_was_emptied_just_before_a_write_is_lost(member):

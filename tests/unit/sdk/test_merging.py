@@ -79,6 +79,7 @@ def test_only_written_keys_have_preconditions(merge_on):
         merge = await client.merge("s", "t", strategy="target", actor="x", extra={"mine": "1"})
         (event,) = [event async for event in client.replay("t", start_ts=merge.commit_ts)]
         assert event.metadata.extra == {
+            "statehouse.keep": "merge.source merge.source_ts merge.base merge.base_ts",
             "mine": "1",
             "merge.source": "s",
             "merge.source_ts": "4",

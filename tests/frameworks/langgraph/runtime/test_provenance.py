@@ -108,7 +108,12 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
     writer = conversations.written_by(app.client, "store/policy", ":limit")
     assert (writer.agent_id, writer.steps[0].tools) == ("eve", ("set_limit",))
     *_, version = app.client.history("store/policy", ":limit")
-    assert version.metadata.extra == {"thread_id": "eve", "node": "tools", "step": "2"}
+    assert version.metadata.extra == {
+        "thread_id": "eve",
+        "node": "tools",
+        "step": "2",
+        "statehouse.keep": "actor reason thread_id node step",
+    }
     readers = conversations.impact(app.client, "store/policy", ":limit").readers
     assert [(reader.agent_id, reader.steps[0].tools) for reader in readers] == [
         ("bob", ("refund",)),
@@ -349,7 +354,10 @@ def test_a_step_with_too_many_reads_is_marked(app):
     app.store.batch([PutOp(POLICY_NAMESPACE, str(number), {}) for number in range(1100)])
     app.compile(chain(greedy=greedy)).invoke({"log": []}, thread())
     (event,) = [event for event in app.client.replay("t", with_reads=True) if len(event.reads) > 9]
-    assert (len(event.reads), event.metadata.extra) == (1023, {"provenance.truncated": "true"})
+    assert (len(event.reads), event.metadata.extra) == (
+        1023,
+        {"provenance.truncated": "true", "statehouse.keep": "provenance.truncated"},
+    )
 
 
 def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
