@@ -17,4 +17,16 @@ def bag_of_words(texts):
     return vectors
 
 
+def reversed_bag_of_words(texts):
+    """Another model with as many dimensions."""
+    return [vector[::-1] for vector in bag_of_words(texts)]
+
+
+def short_texts_only(texts):
+    """`bag_of_words`, with a limit as a hosted model has one."""
+    if any(len(text) > 100 for text in texts):
+        raise ValueError("400: the input is too long")
+    return bag_of_words(texts)
+
+
 EMBEDDER = Embedder(bag_of_words, model="bag-of-words", dims=DIMS)

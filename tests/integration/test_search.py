@@ -20,7 +20,13 @@ from statehouse import (
     TooLargeError,
     check_events,
 )
-from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
+from tests.helpers.embeddings import (
+    DIMS,
+    EMBEDDER,
+    bag_of_words,
+    reversed_bag_of_words,
+    short_texts_only,
+)
 
 MEMORIES = {
     "allergy": "Ada is allergic to peanuts",
@@ -195,7 +201,9 @@ def test_hybrid_search_also_finds_records_without_a_vector(client, agent_id):
         "pet",
         "database",
     }
-    other_model = Embedder(bag_of_words, model="other", dims=DIMS)
+    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
+    assert client.search(agent_id, "puppy", embedder=renamed, mode="semantic") == [hit]
+    other_model = Embedder(reversed_bag_of_words, model="other", dims=DIMS)
     assert client.search(agent_id, "puppy", embedder=other_model) == []
     client.put(agent_id, "pet", "cat")
     assert client.search(agent_id, "puppy", embedder=EMBEDDER) == []
@@ -210,17 +218,24 @@ def test_a_search_warns_once_of_records_that_it_cannot_compare(client, agent_id,
 
     client.put(agent_id, "photo", b"has no text to embed")
     client.put(agent_id, "pet", EMBEDDER.embed("dog"))
-    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
-    missing, other = warnings_of(renamed)
+    newer = Embedder(reversed_bag_of_words, model="newer", dims=DIMS)
+    missing, other = warnings_of(newer)
     assert f"3 record(s) of agent {agent_id!r} by meaning, because they have no vector" in missing
-    assert "set the `model` option to 'bag-of-words'" in other
-    assert warnings_of(renamed) == warnings_of(renamed.with_query_cache()) == []
+    assert "vectors of model 'bag-of-words'" in other
+    assert warnings_of(newer) == warnings_of(newer.with_query_cache()) == []
 
-    client.backfill_embeddings(agent_id, renamed)
-    assert warnings_of(Embedder(bag_of_words, model="renamed", dims=DIMS)) == []
-    (resized,) = warnings_of(Embedder(lambda _: [[1, 0]], model="renamed", dims=2))
+    client.backfill_embeddings(agent_id, newer)
+    assert warnings_of(Embedder(reversed_bag_of_words, model="newer", dims=DIMS)) == []
+    (resized,) = warnings_of(Embedder(lambda _: [[1, 0]], model="newer", dims=2))
     assert f"dims={DIMS}" in resized
-    assert "`model` option" not in resized
+
+
+def test_a_value_that_the_text_function_rejects_fails_no_search(client, agent_id):
+    client.put(agent_id, "pet", EMBEDDER.embed("dog"))
+    titles = Embedder(bag_of_words, model="titles", dims=DIMS, text=lambda value: value["title"])
+    client.put(agent_id, "book", titles.embed({"title": "dog"}))
+
+    assert keys(client.search(agent_id, "puppy", embedder=titles, mode="semantic")) == ["book"]
 
 
 def test_a_transaction_that_repeats_a_search_embeds_its_query_once(client, agent_id):
@@ -314,6 +329,21 @@ def test_a_backfill_resumes_after_a_failure(client, agent_id):
     assert client.search(agent_id, "has a puppy", embedder=EMBEDDER)[0].value == MEMORIES["pet"]
     newer = Embedder(bag_of_words, model="newer", dims=DIMS)
     assert client.backfill_embeddings(agent_id, newer, prefix="pet").embedded == 1
+
+
+def test_a_backfill_replaces_the_vectors_of_another_model_with_the_same_name(client, agent_id):
+    total = client.backfill_embeddings(agent_id, EMBEDDER).embedded
+    namesake = Embedder(reversed_bag_of_words, model=EMBEDDER.model, dims=DIMS)
+
+    assert [client.backfill_embeddings(agent_id, namesake).embedded for _ in "12"] == [total, 0]
+    assert client.get_state(agent_id, "pet").embedding == namesake.embed(MEMORIES["pet"]).embedding
+
+
+def test_a_backfill_counts_and_names_a_refused_record(client, agent_id):
+    client.put(agent_id, "contract", "clause " * 100)
+    result = client.backfill_embeddings(agent_id, Embedder(short_texts_only, model="m", dims=DIMS))
+
+    assert (result.embedded, result.skipped, result.refused) == (len(MEMORIES), 1, ("contract",))
 
 
 def test_a_backfill_keeps_concurrent_writes_and_expiry_times(client, agent_id):

@@ -14,8 +14,10 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import reads, search_index
 from statehouse._calls.search_index import SharedIndex, Source, compute
+from statehouse._search import same_model
 from statehouse._search.embedder import Embedder
-from statehouse._search.index import Index, Schema, Unembedded
+from statehouse._search.index import Index, Schema, Unconfirmed
+from statehouse._search.refusals import BATCH_RECORDS, Unembedded, embed_accepted
 from statehouse._search.text import key_and_value
 from statehouse._search.values import StoredValue, ValueIndex
 from statehouse._session.session import Session
@@ -31,7 +33,6 @@ from statehouse.models.state import At, StateResult
 Result = TypeVar("Result")
 
 _ATTEMPTS_MAX: Final = 5
-_EMBEDDING_BATCH_RECORDS: Final = 64
 
 
 @dataclass(frozen=True)
@@ -100,10 +101,12 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
     """Return the hits, and the commit_ts that was searched."""
     vector = await _query_vector(session, query)
     rank = partial(_top_hits, query, vector)
-    embed = partial(_embed_missing, session, query)
+    complete = None
+    if vector and query.embedder is not None:
+        complete = partial(_complete_vectors, session, query.source, query.embedder)
     with _dropping_if_denied(session, query.source):
         for attempt in range(_ATTEMPTS_MAX):
-            ranked, commit_ts = await _use_index(session, query.source, at, rank, embed)
+            ranked, commit_ts = await _use_index(session, query.source, at, rank, complete)
             hits = await _read_hits(session, query.source, ranked, commit_ts)
             if hits is not None:
                 return hits, commit_ts
@@ -181,26 +184,30 @@ def _top_hits(query: Search, vector: bytes, index: Index) -> list[SearchHit]:
     return list(islice(selected, query.limit))
 
 
-async def _embed_missing(session: Session, query: Search, shared: SharedIndex) -> None:
-    """Compute the vectors that `embed_missing` asks for. Only the index keeps them."""
+async def _complete_vectors(
+    session: Session, source: Source, embedder: Embedder, shared: SharedIndex
+) -> None:
+    """Embed what `embed_missing` asks for, and check the vectors of other model names.
+
+    Only the index keeps the results.
+    """
+    index, is_blocking = shared.index, session.is_blocking
+
+    def next_batch() -> list[Unembedded] | Unconfirmed | None:
+        return index.unembedded(BATCH_RECORDS) or index.unconfirmed(BATCH_RECORDS)
 
     def set_vectors(records: list[Unembedded], embeddings: list[Embedding | None]) -> None:
         for record, embedding in zip(records, embeddings, strict=True):
-            shared.index.set_vectors(record, embedding)
+            index.set_vectors(record, embedding)
 
-    embedder = query.embedder
-    if embedder is None or query.embed_missing is None:
-        return
-    unembedded = partial(shared.index.unembedded, _EMBEDDING_BATCH_RECORDS)
-    while records := await compute(session, shared.use, unembedded):
-        texts = [record.texts for record in records]
-        embeddings = (
-            embedder.embed_texts(texts)
-            if session.is_blocking
-            else await embedder.aembed_texts(texts)
-        )
-        await compute(session, shared.change, partial(set_vectors, records, embeddings))
-        search_index.keep(session, query.source, shared)
+    while batch := await compute(session, shared.use, next_batch):
+        if isinstance(batch, Unconfirmed):
+            is_same = await same_model.accepts(embedder, batch.name, batch.records, is_blocking)
+            await compute(session, shared.change, partial(index.confirm, batch, is_same))
+        else:
+            embeddings, _ = await embed_accepted(embedder, batch, is_blocking)
+            await compute(session, shared.change, partial(set_vectors, batch, embeddings))
+        search_index.keep(session, source, shared)
 
 
 async def _read_hits(

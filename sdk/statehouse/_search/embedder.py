@@ -14,6 +14,7 @@ from statehouse._values import codec
 from statehouse._values.embedding import Embedded, Embedding
 from statehouse.errors import EmbeddingError, InvalidRequestError
 from statehouse.limits import NAME_BYTES_MAX
+from statehouse.models.state import StateResult
 
 _log = logging.getLogger("statehouse")
 
@@ -31,8 +32,8 @@ class Embedder:
     Args:
         function: Maps a list of texts to one vector each; it may be async. Or a LangChain
             `Embeddings` object, whose `embed_query` is then used for queries.
-        model: The name to store with each vector. Change it whenever `function` or `text` changes:
-            a search skips the vectors of other names, and logs a warning.
+        model: The name to store with each vector. Change it whenever the model or `text` changes.
+            A search uses the vectors of another name only if `function` reproduces them.
         dims: The number of dimensions of a vector.
         text: Maps a JSON value to the text to embed, or to a list of texts, of which the most
             similar one counts. By default, all field names, strings and numbers are one text.
@@ -67,6 +68,9 @@ class Embedder:
         self._query_vectors: dict[str, bytes] | None = None
         self._reported_models: set[tuple[str, int] | None] = set()
         """Shared with copies of this embedder."""
+        self._is_same_model: dict[str, bool] = {}
+        """By the name of stored vectors. `same_model` keeps this and its evidence."""
+        self._matched_text_hashes: dict[str, set[int]] = {}
 
     def __repr__(self) -> str:
         return f"<Embedder {self.model!r} dims={self.dims}>"
@@ -75,6 +79,7 @@ class Embedder:
         """Return an embedder with the same model and another `text` function."""
         other = copy.copy(self)
         other._text = text
+        other._is_same_model, other._matched_text_hashes = {}, {}
         return other
 
     def with_query_cache(self) -> "Embedder":
@@ -120,7 +125,7 @@ class Embedder:
         return self._group_vectors(texts, await self._avectors(list(chain.from_iterable(texts))))
 
     def matches(self, embedding: Embedding | None) -> bool:
-        """Return whether a record's `embedding` was computed by this model."""
+        """Return whether a record's `embedding` has this model's name and dimensions."""
         return bool(embedding and embedding.model == self.model and embedding.dims == self.dims)
 
     async def _query_vector(self, query: str, is_blocking: bool) -> bytes:
@@ -140,21 +145,24 @@ class Embedder:
         if stored in self._reported_models:
             return
         self._reported_models.add(stored)
-        problem, advice = "no vector", "Call backfill_embeddings() to embed them."
+        problem = "no vector"
         if stored is not None:
             model, dims = stored
             problem = f"vectors of model {model!r} with dims={dims}"
-            if dims == self.dims:
-                advice += f" Or, if both are the same model, set the `model` option to {model!r}."
         _log.warning(
             "search with model %r and dims=%d cannot find %d record(s) of agent %r by meaning,"
-            " because they have %s. %s Other agents may be affected; this is logged only once.",
-            *(self.model, self.dims, count, agent_id, problem, advice),
+            " because they have %s. Call backfill_embeddings() to embed them. Other agents may be"
+            " affected; this is logged only once.",
+            *(self.model, self.dims, count, agent_id, problem),
         )
 
     def _texts_of(self, value: Any) -> Sequence[str]:
         texts = [] if isinstance(value, bytes) else self._text(value)
         return [texts] if isinstance(texts, str) else texts
+
+    def _texts_of_vectors(self, record: StateResult) -> Sequence[str]:
+        """Return the texts that a record's stored vectors stand for, in their order."""
+        return self._texts_of(record.value)
 
     def _group_vectors(
         self, texts: list[list[str]], vectors: list[bytes]

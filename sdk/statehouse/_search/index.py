@@ -8,10 +8,12 @@ from datetime import datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
+from statehouse._search.refusals import Unembedded
+from statehouse._search.same_model import assumed_names
 from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
 from statehouse._values import callbacks, codec
-from statehouse._values.embedding import UNKNOWN_MODEL, Embedding
+from statehouse._values.embedding import COMPONENT_BYTES, Embedding
 from statehouse.models.search import SearchMode
 from statehouse.models.state import StateResult
 
@@ -33,11 +35,11 @@ class Schema(NamedTuple):
     embed_missing: Callable[[StateResult], Sequence[str]] | None = None
 
 
-class Unembedded(NamedTuple):
-    """A version without a vector, whose texts the search is to embed."""
+class Unconfirmed(NamedTuple):
+    """Records whose vectors have another model's name, which may be this model's too."""
 
-    key: str
-    texts: Sequence[str]
+    name: str
+    records: list[StateResult]
 
 
 class _Entry(NamedTuple):
@@ -75,6 +77,8 @@ class Index:
         self._skipped: dict[str, tuple[str, int] | None] = {}
         """The records that need a vector of this model, and the model and dims that they have."""
         self._unembedded: dict[str, Unembedded] = {}
+        self._unconfirmed: dict[str, dict[str, bytes]] = {}
+        """The attachments that wait for `confirm`, by model name and key."""
         self._vectors = None
         if schema.dims:
             from statehouse._search.vectors import VectorIndex  # numpy is optional.
@@ -88,6 +92,8 @@ class Index:
     def size_bytes(self) -> int:
         """An estimate of its memory."""
         vector_bytes = self._vectors.size_bytes if self._vectors else 0
+        waiting_count = sum(map(len, self._unconfirmed.values()))
+        vector_bytes += waiting_count * self._schema.dims * COMPONENT_BYTES
         word_bytes = self._words.size_bytes if self._words else 0
         return self._entry_bytes + word_bytes + vector_bytes
 
@@ -105,6 +111,26 @@ class Index:
             del self._unembedded[record.key]
             if embedding is not None and self._vectors is not None:
                 self._vectors.add(record.key, embedding.data)
+
+    def unconfirmed(self, limit: int) -> Unconfirmed | None:
+        """Return some records of one name that wait for `confirm`."""
+        for name, waiting in self._unconfirmed.items():
+            if waiting:
+                batch = islice(waiting.items(), limit)
+                return Unconfirmed(name, [self._record(key, data) for key, data in batch])
+        return None
+
+    def confirm(self, batch: Unconfirmed, is_same_model: bool) -> None:
+        """Use or skip the vectors of records, except those that were replaced meanwhile."""
+        waiting = self._unconfirmed[batch.name]
+        for record in batch.records:
+            if waiting.get(record.key) is not record.attachment:
+                continue
+            del waiting[record.key]
+            if is_same_model and self._vectors and (embedding := record.embedding):
+                self._vectors.add(record.key, embedding.data)
+            else:
+                self._skipped[record.key] = batch.name, self._schema.dims
 
     def prepare(self, record: StateResult, value: codec.Encoded) -> Change:
         """Call the schema's functions, which changes nothing. `value` is the record's encoding."""
@@ -140,10 +166,12 @@ class Index:
         elif embedding is None:
             if text_of(record.value).strip():
                 self._skipped[key] = None
-        elif embedding.model in (schema.model, UNKNOWN_MODEL) and embedding.dims == schema.dims:
+        elif embedding.dims != schema.dims:
+            self._skipped[key] = embedding.model, embedding.dims
+        elif embedding.model in assumed_names(schema.model):
             self._vectors.add(key, embedding.data)
         else:
-            self._skipped[key] = embedding.model, embedding.dims
+            self._unconfirmed.setdefault(embedding.model, {})[key] = record.attachment
 
     def rank(
         self, query: str, vector: bytes, mode: SearchMode
@@ -156,10 +184,15 @@ class Index:
         heapq.heapify(heap)
         while heap:
             _, key = heapq.heappop(heap)
-            value, version, commit_ts, committed_at, identity = self._entries[key]
+            identity = self._entries[key].identity
             if identity is None or key == self._last_written(identity):
-                decoded = value.decoded()
-                yield StateResult(decoded, version, commit_ts, True, key, committed_at), scores[key]
+                yield self._record(key), scores[key]
+
+    def _record(self, key: str, attachment: bytes = b"") -> StateResult:
+        value, version, commit_ts, committed_at, _ = self._entries[key]
+        return StateResult(
+            value.decoded(), version, commit_ts, True, key, committed_at, attachment=attachment
+        )
 
     def _last_written(self, identity: Hashable) -> str:
         keys = self._keys_by_identity[identity]
@@ -172,6 +205,8 @@ class Index:
             self._words.remove(key)
         self._skipped.pop(key, None)
         self._unembedded.pop(key, None)
+        for waiting in self._unconfirmed.values():
+            waiting.pop(key, None)
         if self._vectors:
             self._vectors.remove(key)
         if entry.identity is not None:

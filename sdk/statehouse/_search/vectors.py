@@ -13,6 +13,8 @@ from statehouse._values.embedding import COMPONENT_MAX
 _COMPONENT_DTYPE: Final = np.dtype("<i2")
 _BLOCK_ROWS: Final = 256
 """Rows that are converted to floats at a time, so that they stay in the CPU cache."""
+_ALIKE_COSINE: Final = 0.99
+"""Hosted models do not return exactly the same vector for a text each time."""
 
 
 def quantize(vectors: Any, count: int, dims: int) -> list[bytes]:
@@ -25,6 +27,15 @@ def quantize(vectors: Any, count: int, dims: int) -> list[bytes]:
     largest = np.abs(matrix).max(axis=1, keepdims=True)
     scaled = np.rint(matrix / np.where(largest, largest, 1) * COMPONENT_MAX)
     return [row.tobytes() for row in scaled.astype(_COMPONENT_DTYPE)]
+
+
+def are_alike(first: bytes, second: bytes, dims: int) -> bool:
+    """Return whether one model could have computed both, which encode as many vectors."""
+    matrices = (np.frombuffer(data, _COMPONENT_DTYPE).reshape(-1, dims) for data in (first, second))
+    return all(
+        np.array_equal(a, b) or a.astype(np.float64) @ b >= _ALIKE_COSINE * _norm(a) * _norm(b)
+        for a, b in zip(*matrices, strict=True)
+    )
 
 
 class VectorIndex:

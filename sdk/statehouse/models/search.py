@@ -1,5 +1,6 @@
 """The results of a search and of a backfill."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -45,17 +46,26 @@ class Backfill(Model):
         total: The number of records when it began.
         scanned: The number of records examined so far.
         embedded: How many of those were given vectors.
-        skipped: How many needed vectors, but were changed meanwhile, were about to expire, or
-            would have become too large. Another backfill tries them again.
+        skipped: How many needed vectors, but were refused by the model, were changed meanwhile,
+            were about to expire, or would have become too large. Another backfill tries them again.
+        refused: The keys of those that the model refused, as for their length. An item of a
+            LangGraph store is named `namespace/key`.
     """
 
     total: int
     scanned: int = 0
     embedded: int = 0
     skipped: int = 0
+    refused: tuple[str, ...] = ()
 
-    def advanced(self, scanned: int, embedded: int, skipped: int) -> "Backfill":
-        """Return the progress after one more batch with these counts."""
+    def advanced(
+        self, scanned: int, embedded: int, skipped: int, refused: Sequence[str] = ()
+    ) -> "Backfill":
+        """Return the progress after one more batch. `skipped` does not include `refused`."""
         return Backfill(
-            self.total, self.scanned + scanned, self.embedded + embedded, self.skipped + skipped
+            self.total,
+            self.scanned + scanned,
+            self.embedded + embedded,
+            self.skipped + skipped + len(refused),
+            (*self.refused, *refused),
         )

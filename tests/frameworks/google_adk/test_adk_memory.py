@@ -13,7 +13,13 @@ from google.genai.types import Content, Part, UserContent
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 
 from statehouse import Embedder, Statehouse, conversations
-from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
+from tests.helpers.embeddings import (
+    DIMS,
+    EMBEDDER,
+    bag_of_words,
+    reversed_bag_of_words,
+    short_texts_only,
+)
 
 USER = {"app_name": "app", "user_id": "ada"}
 TEXTS = {"pet": "has a dog", "allergy": "allergic to peanuts", "home": "lives in Lisbon"}
@@ -69,13 +75,27 @@ async def test_adk_drops_rewound_events_but_keeps_their_history(client):
         assert await search_ids(service, "dog", at=at) == ["pet"]
 
 
-async def test_adk_warns_of_memories_of_another_model(client, caplog):
+async def test_adk_finds_memories_of_another_name_but_not_of_another_model(client, caplog):
     async with StatehouseMemoryService(client, embedder=EMBEDDER) as service:
         await service.add_events_to_memory(**USER, events=[event("pet", "dog")])
     renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
     async with StatehouseMemoryService(client, embedder=renamed) as service:
+        assert await search_ids(service, "puppy") == ["pet"]
+    other = Embedder(reversed_bag_of_words, model="other", dims=DIMS)
+    async with StatehouseMemoryService(client, embedder=other) as service:
         assert await search_ids(service, "puppy") == []
     assert "vectors of model 'bag-of-words'" in caplog.text
+
+
+async def test_adk_remembers_a_message_that_the_model_refuses_and_those_after_it(client, caplog):
+    embedder = Embedder(short_texts_only, model="m", dims=DIMS)
+    events = [event("contract", "clause " * 100), event("pet", "dog")]
+    async with StatehouseMemoryService(client, embedder=embedder) as service:
+        await service.add_session_to_memory(session_of(*events))
+
+        assert "refused the text of 'memory/contract/" in caplog.text
+        assert await search_ids(service, "puppy") == ["pet"]
+        assert "contract" in await search_ids(service, "clause")
 
 
 async def test_adk_searches_by_meaning_after_a_backfill(client):

@@ -1,16 +1,15 @@
 """Stores the vectors that the store's items lack, without changing their values or times."""
 
 from collections.abc import Callable
-from typing import Final
 
 from statehouse import AsyncStatehouse
+from statehouse._search import same_model
+from statehouse._search.refusals import BATCH_RECORDS
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.integrations.langgraph._store import writer
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, vector_count
 from statehouse.models import Backfill
-
-_BATCH_ITEMS: Final = 64
 
 
 async def backfill(
@@ -21,35 +20,53 @@ async def backfill(
     is_blocking: bool,
 ) -> Backfill:
     """Embed the items that the index's model has not embedded, or whose fields have changed."""
-    models = {index.embedder.model}
-    if await _has_computed_imported_vectors(index, items, is_blocking):
-        models.add(UNKNOWN_MODEL)
+    models = await _names_of_this_model(index, items, is_blocking)
     progress = Backfill(len(items))
-    for start in range(0, len(items), _BATCH_ITEMS):
-        batch = items[start : start + _BATCH_ITEMS]
-        attachments = await _new_attachments(index, models, batch, is_blocking)
+    for start in range(0, len(items), BATCH_RECORDS):
+        batch = items[start : start + BATCH_RECORDS]
+        attachments, refused = await _new_attachments(index, models, batch, is_blocking)
         written = await writer.attach(client, attachments)
-        progress = progress.advanced(len(batch), written, len(attachments) - written)
+        progress = progress.advanced(len(batch), written, len(attachments) - written, refused)
         if on_progress is not None:
             on_progress(progress)
     return progress
 
 
-async def _has_computed_imported_vectors(
+async def _names_of_this_model(
     index: StoreIndex, items: list[StoredItem], is_blocking: bool
-) -> bool:
-    """One item stands for all, because their source could hold the vectors of only one model."""
-    for item in items:
-        is_imported = bool(item.vector_fields) and item.row.embedding.model == UNKNOWN_MODEL
-        if is_imported and index.fields_of(item.value, item.details_of_vectors):
-            return await index.has_computed(item, is_blocking)
-    return False
+) -> set[str]:
+    """Return the names whose vectors may stay: its own, and that of imported ones, if they match.
+
+    Items of any other name are embedded again, so that an export finds a single model.
+    """
+    embedder = index.embedder
+
+    async def has_computed(name: str) -> bool | None:
+        rows = [
+            item.row
+            for item in items
+            if (embedding := item.row.embedding)
+            and (embedding.model, embedding.dims) == (name, embedder.dims)
+            and item.texts_of_vectors
+        ]
+        sample = same_model.sample(sorted(rows, key=lambda row: row.commit_ts))
+        return await same_model.has_computed(embedder, sample, is_blocking)
+
+    names = set()
+    if await has_computed(embedder.model) is not False:
+        names.add(embedder.model)
+    if await has_computed(UNKNOWN_MODEL):
+        names.add(UNKNOWN_MODEL)
+    return names
 
 
 async def _new_attachments(
     index: StoreIndex, models: set[str], items: list[StoredItem], is_blocking: bool
-) -> list[tuple[StoredItem, bytes]]:
-    """Return an attachment for each item that lacks vectors of these models, or their fields."""
+) -> tuple[list[tuple[StoredItem, bytes]], list[str]]:
+    """Return an attachment for each item that lacks vectors of these models, or their fields.
+
+    Also return the names of the items that the model refused.
+    """
     attachments, to_embed = [], []
     for item in items:
         embedding = item.row.embedding
@@ -72,9 +89,9 @@ async def _new_attachments(
                 attachments.append((item, item.attachment_with(embedding, fields)))
             else:
                 to_embed.append(item)
-    embeddings = await index.embed([(item.value, item.details) for item in to_embed], is_blocking)
+    embeddings, refused = await index.embed_stored(to_embed, is_blocking)
     for item, embedding in zip(to_embed, embeddings, strict=True):
         if embedding is not None:
             fields = index.fields_of(item.value, item.details)
             attachments.append((item, item.attachment_with(embedding, fields)))
-    return attachments
+    return attachments, refused

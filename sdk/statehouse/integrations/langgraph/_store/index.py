@@ -1,20 +1,22 @@
 """The store's `index=` setting: which texts of an item are embedded, and by which model."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from langgraph.store.base import ensure_embeddings, get_text_at_path
+from langgraph.store.base import ensure_embeddings
 
 from statehouse import Embedder, InvalidRequestError, StateResult
-from statehouse.integrations.langgraph._format.sql_vectors import of_embedding
-from statehouse.integrations.langgraph._format.store_layout import is_item
-from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
+from statehouse._search.refusals import Accepted, Unembedded, embed_accepted
+from statehouse.integrations.langgraph._format.store_layout import is_item, memory_name
+from statehouse.integrations.langgraph._store.items import (
+    StoredItem,
+    searchable_text,
+    texts_by_field,
+)
 from statehouse.models import Embedding
 
 _MODES: Final = ("semantic", "hybrid")
-_SAME_MODEL_COSINE: Final = 0.99
-"""Hosted models do not return exactly the same vector for a text each time."""
 
 
 @dataclass(frozen=True)
@@ -25,14 +27,8 @@ class _Fields:
     needs_keywords: bool
 
     def texts(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> dict[str, str]:
-        """Return what to embed for an item, by the field name that LangGraph's SQL stores use."""
-        named = {}
-        for path in details.get("index", self.paths) or ():
-            texts = get_text_at_path(value, path)
-            for position, text in enumerate(texts):
-                if text.strip():
-                    named[f"{path}.{position}" if len(texts) > 1 else path] = text
-        return named
+        """Return what to embed for an item, by field."""
+        return texts_by_field(value, details.get("index", self.paths) or ())
 
     def __call__(self, row: StateResult) -> str | None:
         """Return an item's keywords, or None to leave out an item that has nothing to embed."""
@@ -47,13 +43,27 @@ class _Fields:
 
 @dataclass(frozen=True)
 class _Edits:
-    """Selects the items that were written without the store, as by an edit in the console."""
+    """Selects the items that were changed without the model, as by an edit in the console."""
 
     fields: _Fields
 
     def __call__(self, row: StateResult) -> list[str]:
         item = StoredItem("", row)
         return [*self.fields.texts(item.value, item.details).values()] if item.is_edited else []
+
+
+class _ItemEmbedder(Embedder):
+    """Knows which texts of an item were embedded, which its value alone does not say."""
+
+    def __init__(self, function: Any, fields: _Fields, *, model: str, dims: int) -> None:
+        super().__init__(function, model=model, dims=dims)
+        self._fields = fields
+
+    def _texts_of_vectors(self, record: StateResult) -> Sequence[str]:
+        item = StoredItem("", record)
+        if not item.vector_fields:  # 0.4.0 did not record them.
+            return [*self._fields.texts(item.value, item.details).values()]
+        return item.texts_of_vectors
 
 
 class StoreIndex:
@@ -72,11 +82,13 @@ class StoreIndex:
         if self.mode not in _MODES:
             raise InvalidRequestError(f'"mode" must be one of {_MODES}, got {self.mode!r:.60}')
         self.embeddings = ensure_embeddings(config["embed"])
-        self.embedder = Embedder(self.embeddings, model=_model_name(config), dims=config["dims"])
         # The SQLite store reads only "text_fields".
         fields = config.get("fields") or config.get("text_fields") or ["$"]
         paths = (fields,) if isinstance(fields, str) else tuple(fields)
         self._fields = _Fields(paths, needs_keywords=self.mode == "hybrid")
+        self.embedder = _ItemEmbedder(
+            self.embeddings, self._fields, model=_model_name(config), dims=config["dims"]
+        )
 
     def search_options(self) -> dict[str, Any]:
         """Return the arguments of `client.search` for one query, in any number of agents."""
@@ -104,18 +116,13 @@ class StoreIndex:
         """Return the field of each vector that `embed` computes for an item."""
         return list(self._fields.texts(value, details))
 
-    async def has_computed(self, item: StoredItem, is_blocking: bool) -> bool:
-        """Return whether this model computed an item's vectors, by embedding the item again."""
-        details = item.details_of_vectors
-        (computed,) = await self.embed([(item.value, details)], is_blocking)
-        if computed is None or computed.dims != item.row.embedding.dims:
-            return False
-        stored = dict(of_embedding(item.row.embedding, item.vector_fields))
-        cosines = []
-        for field, vector in of_embedding(computed, self.fields_of(item.value, details)):
-            if field in stored:
-                cosines.append(sum(x * y for x, y in zip(vector, stored[field], strict=True)))
-        return min(cosines, default=0) >= _SAME_MODEL_COSINE
+    async def embed_stored(self, items: Iterable[StoredItem], is_blocking: bool) -> Accepted:
+        """Like `embed`, but an item that the model refuses does not fail the others."""
+        batch = []
+        for item in items:
+            texts = [*self._fields.texts(item.value, item.details).values()]
+            batch.append(Unembedded(memory_name(item.agent_id, item.row.key), texts))
+        return await embed_accepted(self.embedder, batch, is_blocking)
 
 
 def _model_name(config: Mapping[str, Any]) -> str:

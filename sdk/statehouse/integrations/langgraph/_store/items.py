@@ -4,13 +4,14 @@ import copy
 import dataclasses
 import json
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
 from typing import Any, TypeVar
 from urllib.parse import unquote
 
-from langgraph.store.base import Item
+from langgraph.store.base import Item, get_text_at_path
 
 from statehouse import StateResult
 from statehouse._search.text import text_of
@@ -64,7 +65,7 @@ class StoredItem:
 
     @property
     def is_edited(self) -> bool:
-        """Whether it was written without the store, as by an edit in the console."""
+        """Whether it was changed without the model, as in the console or without `index=`."""
         return not self.row.attachment or bool(self.details.get("edited"))
 
     @cached_property
@@ -75,11 +76,17 @@ class StoredItem:
         return fields if embedding and len(fields) == vector_count(embedding) else []
 
     @property
-    def details_of_vectors(self) -> dict[str, Any]:
-        """Details with an `index=` that selects the texts of its present vectors."""
+    def vector_paths(self) -> list[str]:
+        """The `index=` that selects the texts of its present vectors."""
         # The texts of a path that has several are numbered, as in "notes[*].0".
-        paths = [re.sub(r"\.\d+$", "", field) for field in self.vector_fields]
-        return {"index": list(dict.fromkeys(paths))}
+        return list(dict.fromkeys(re.sub(r"\.\d+$", "", field) for field in self.vector_fields))
+
+    @property
+    def texts_of_vectors(self) -> list[str]:
+        """The text of each of its `vector_fields`. Empty if its value lacks one of them."""
+        texts = texts_by_field(self.value, self.vector_paths)
+        has_all = texts.keys() >= set(self.vector_fields)
+        return [texts[field] for field in self.vector_fields] if has_all else []
 
     @property
     def created_at(self) -> datetime:
@@ -117,6 +124,17 @@ def as_object(value: Any) -> dict[str, Any]:
         except (ValueError, RecursionError):
             value = value.decode(errors="replace")
     return value if isinstance(value, dict) else {"value": value}
+
+
+def texts_by_field(value: Mapping[str, Any], paths: Iterable[str]) -> dict[str, str]:
+    """Return the texts at these paths, by the field name that LangGraph's SQL stores use."""
+    named = {}
+    for path in paths:
+        texts = get_text_at_path(value, path)
+        for position, text in enumerate(texts):
+            if text.strip():
+                named[f"{path}.{position}" if len(texts) > 1 else path] = text
+    return named
 
 
 def vector_count(embedding: Embedding) -> int:

@@ -146,20 +146,20 @@ class StatehouseStore(SqlReplacement, BaseStore):
     ) -> Backfill:
         """Embed the items that the index's model has not embedded, or whose fields have changed.
 
-        They keep their `updated_at`, writer and expiry time. Call it again to resume. Imported
-        vectors do not name their model, so one such item is embedded to see whether it is this one.
-        If it is, they stay, whatever their fields. Any other item loses its vectors if it has none
-        of the indexed fields.
+        They keep their `updated_at`, writer and expiry time. Call it again to resume. One batch of
+        items is embedded again to see whether the vectors with this model's name are really its
+        own, and so for imported vectors, which have no name. Imported ones then stay, whatever
+        their fields. Any other item loses its vectors if it has none of the indexed fields.
 
         Args:
             namespace_prefix: Only the items in or below this namespace.
             on_progress: Called after each batch of items.
 
         Returns:
-            The final counts.
+            The final counts, and the names of the items that the model refused.
 
         Raises:
-            EmbeddingError: The embedding function failed. Earlier batches stay committed.
+            EmbeddingError: The model fails for any text. Earlier batches stay committed.
         """
         return self._clients.run(self._backfill, namespace_prefix, on_progress, True)
 
@@ -219,7 +219,9 @@ class StatehouseStore(SqlReplacement, BaseStore):
             step.read(rows, first_rank=max(op.offset, 0) + 1 if is_ranked else 0)
             if hits and op.refresh_ttl:
                 to_refresh += hits
-        if self._index is not None:
+        if self._index is None:
+            changes = list(map(store_writer.kept_searchable, changes))
+        else:
             contents = [(change.value, change.details) for change in changes]
             embeddings = await self._index.embed(contents, is_blocking)
             for position, (change, embedding) in enumerate(zip(changes, embeddings, strict=True)):

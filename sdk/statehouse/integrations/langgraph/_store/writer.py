@@ -28,6 +28,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
     BACKFILL_REASON,
     STORE_ACTOR,
     USERS,
+    VECTOR_FIELDS,
     item_address,
 )
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
@@ -35,6 +36,7 @@ from statehouse.integrations.langgraph._store.items import (
     StoredItem,
     server_ttl,
     stored_form,
+    texts_by_field,
     to_json,
 )
 from statehouse.limits import ATTACHMENT_BYTES_MAX
@@ -87,6 +89,30 @@ def change_of(op: PutOp, old: StoredItem) -> Change:
     if op.index is not None:
         details["index"] = op.index and list(op.index)  # For a backfill.
     return Change(op, old, to_json(dict(op.value)), details)
+
+
+def kept_searchable(change: Change) -> Change:
+    """Complete a put of a store that has no model, so that a semantic search still finds the item.
+
+    The item keeps its vectors if their texts are the same. Otherwise a search embeds it.
+    """
+    op, old, value, details, _ = change
+    was_searchable = old.row.exists and (old.row.embedding is not None or old.is_edited)
+    if value is None or not was_searchable or (op.index is not None and not op.index):
+        return change
+    inherited = {
+        name: old.details[name] for name in ("index", VECTOR_FIELDS) if name in old.details
+    }
+    details = inherited | details
+    paths = old.vector_paths
+    has_same_texts = (
+        bool(paths)
+        and details.get("index") == old.details.get("index")
+        and texts_by_field(value, paths) == texts_by_field(old.value, paths)
+    )
+    if has_same_texts:
+        return change._replace(details=details, embedding=old.row.embedding)
+    return change._replace(details=details | {"edited": True})
 
 
 @dataclass(frozen=True, slots=True)
