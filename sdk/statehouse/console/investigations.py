@@ -28,8 +28,10 @@ from statehouse import (
 )
 from statehouse.console.permissions import read_access
 from statehouse.console.worker_loop import WorkerLoop
+from statehouse.errors import TrimmedError
 from statehouse.models import AccessCheck
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
+from statehouse.provenance._walk.start import start_commit_of
 from statehouse.provenance.model import FIRST_SEARCH_LIMIT
 
 if TYPE_CHECKING:
@@ -99,6 +101,7 @@ class Investigation:
         actor: Who is recorded with the verdicts.
         may_store: False on a read-only console, and once the node has refused to store verdicts.
         search_limit: As for `provenance.trace`. None once the user has asked for all threads.
+        start_ts: The commit that wrote that answer or memory. 0 until a trace has found it.
         traced_at: When the trace, and the search after it, ended.
         is_seen: Whether a page has shown the trace since it was made anew.
         has_news: Whether the trace has changed since a page last showed it.
@@ -123,6 +126,7 @@ class Investigation:
     id: str = field(default_factory=lambda: secrets.token_urlsafe(12))
     search_limit: int | None = FIRST_SEARCH_LIMIT
     trace: Trace | None = None
+    start_ts: int = 0
     traced_at: datetime | None = None
     is_seen: bool = False
     has_news: bool = False
@@ -175,6 +179,18 @@ class Investigation:
         if full is None or trace is None or full.matcher.verdicts != trace.matcher.verdicts:
             return None
         return full
+
+    async def is_start_gone(self, client: AsyncStatehouse) -> bool:
+        """Return whether the answer or the memory that had the text was erased or trimmed."""
+        if not self.start_ts:
+            return False
+        agent_id, key = self.start.get("memory") or (self.start["thread"], "")
+        events = client.replay(agent_id, self.start_ts, self.start_ts, prefix=key, preview_bytes=0)
+        try:
+            operations = [operation async for event in events for operation in event.operations]
+        except (NotFoundError, TrimmedError):
+            return True
+        return any(item.erased for item in operations if not key or item.key == key)
 
     async def wait(self, timeout_s: float | None) -> None:
         """Wait until the task has ended, or the time is up."""
@@ -360,6 +376,7 @@ class Investigation:
             )
         )
         self.trace, self.traced_at, self.checked_ts = trace, self.now(), trace.commit_ts
+        self.start_ts = start_commit_of(trace)
         self.is_seen, self.has_news = False, True
         self._with_all_customers = None
         if self.repairs:
@@ -422,15 +439,24 @@ class Investigations:
         for oldest in list(self._by_id)[:-INVESTIGATIONS_MAX]:
             self._drop(oldest)
 
-    def get(self, investigation_id: str, namespace: str) -> Investigation:
-        """Return one, or raise NotFoundError."""
+    async def get(self, client: AsyncStatehouse, investigation_id: str) -> Investigation:
+        """Return one of the client's namespace, or raise NotFoundError.
+
+        One whose start was erased is dropped, because its own text is a copy of what was erased.
+        """
         found = self._by_id.get(investigation_id)
-        if found is None or found.namespace != namespace:
+        if found is None or found.namespace != client.namespace:
             raise NotFoundError(
                 "This trace is not available: the console keeps a trace for an hour, only for the"
                 " user who started it, and until their permissions change. Open the answer or the"
                 " memory, and trace it again. If this keeps happening, the load balancer must send"
                 " each person to one replica."
+            )
+        if await found.is_start_gone(client):
+            self._drop(investigation_id)
+            raise NotFoundError(
+                "This trace is not available: the answer or the memory at which it started has been"
+                " erased or trimmed."
             )
         return found
 

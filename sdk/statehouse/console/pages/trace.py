@@ -50,7 +50,7 @@ async def show(context: RequestContext) -> Response:
     """Start a trace, or render one: its progress, or else its questions, result and repairs."""
     if context.request.method == "POST":
         return await _start(context)
-    investigation = find(context)
+    investigation = await find(context)
     if context.text("wait"):
         await investigation.wait_for_follower(WAIT_S)
     elif not (investigation.has_news or investigation.is_running):
@@ -100,7 +100,7 @@ async def show(context: RequestContext) -> Response:
 
 async def decide(context: RequestContext) -> Response:
     """Take a verdict or undo one, or start or stop asking the model."""
-    investigation = find(context)
+    investigation = await find(context)
     if context.request.method != "POST":
         return redirect(context, investigation)
     form = await read_fields(context)
@@ -163,7 +163,7 @@ def _reject(investigation: Investigation, message: str) -> None:
 
 async def download(context: RequestContext) -> Response:
     """Return the customers as CSV, or the whole trace as JSON."""
-    investigation = find(context)
+    investigation = await find(context)
     finished = await finished_trace(context, investigation)
     if finished is None:
         return redirect(context, investigation)
@@ -379,9 +379,9 @@ def _correction(investigation: Investigation) -> str:
 # -- Shared with the repair's page
 
 
-def find(context: RequestContext) -> Investigation:
+async def find(context: RequestContext) -> Investigation:
     """Return the investigation that the address names, or raise NotFoundError."""
-    return context.console.investigations.get(context.text("t"), context.namespace)
+    return await context.console.investigations.get(context.client, context.text("t"))
 
 
 async def until_idle(investigation: Investigation) -> None:

@@ -31,7 +31,7 @@ class _Choices(NamedTuple):
 
 async def repair(context: RequestContext) -> Response:
     """Preview, apply or revert a repair, trace and search again, or prepare the full CSV."""
-    investigation, action = trace_page.find(context), context.text("do")
+    investigation, action = await trace_page.find(context), context.text("do")
     if action not in ACTIONS:
         raise InvalidRequestError("there is no such form; start from the trace's page")
     if context.request.method != "POST":

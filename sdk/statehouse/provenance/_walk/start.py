@@ -16,6 +16,7 @@ from statehouse.provenance._verdicts.matching import JudgedSentence, Matcher
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
+    from statehouse.provenance.model import Trace
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,10 +26,18 @@ class Start:
     Attributes:
         place: The turn with the message, or the version.
         value: The message, or the version's value.
+        commit_ts: The commit that wrote it.
     """
 
     place: ThreadTurn | Read
     value: Any
+    commit_ts: int
+
+
+def start_commit_of(trace: Trace) -> int:
+    """Return the commit that wrote the message or the version at which a trace starts."""
+    start: Start = trace._session.start  # noqa: SLF001
+    return start.commit_ts
 
 
 def sentences_with_words(matcher: Matcher, value: Any) -> list[JudgedSentence]:
@@ -90,7 +99,7 @@ async def start_in_thread(history: HistoryCache, matcher: Matcher, thread: Agent
     best = max(
         mentions, key=lambda item: (matcher.is_in(item.content), item.is_answer, item.commit_ts)
     )
-    return Start(place=mentions[best], value=best.content)
+    return Start(place=mentions[best], value=best.content, commit_ts=best.commit_ts)
 
 
 async def start_in_memory(
@@ -108,4 +117,4 @@ async def start_in_memory(
         raise NotFoundError(f"{name} has {subject} with this text as whole words")
     best = max(candidates, key=lambda stored: (matcher.is_in(stored.value), stored.commit_ts))
     version = Read(*address, version=best.version, commit_ts=best.commit_ts)
-    return Start(place=version, value=best.value)
+    return Start(place=version, value=best.value, commit_ts=best.commit_ts)
