@@ -388,7 +388,9 @@ def restore(
     of access in that time are undone, and listed.
 
     Exits with code 1, although the cluster is restored, if a thread has lost its messages because a
-    client of 0.13.0 or earlier pruned or compacted it with erase_on_delete after --at.
+    client of 0.13.0 or earlier pruned or compacted it with erase_on_delete after --at. It also does
+    if the backup is older than one of its retention rules allows, since --erased may then be
+    incomplete.
     """
     _require_erasures(
         erasures, no_erasures, "restoring would bring back data erased since the backup"
@@ -417,6 +419,16 @@ def restore(
         f"{_describe_cluster(settings, restored.cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
+    problems = []
+    if restored.outlived_rules:
+        problem = (
+            "the cluster was restored, but its erasures may be INCOMPLETE. The backup is older "
+            "than these retention rules allow. If they trimmed a user's data before that user was "
+            "forgotten, the erasure log lacks it, and it is back. Before other clients connect, "
+            "repeat every `forget` and other request for erasure since the backup was taken:"
+        )
+        rules = [_describe_rule(namespace, rule) for namespace, rule in restored.outlived_rules]
+        problems.append("\n  ".join([problem, *rules]))
     if restored.emptied:
         problem = (
             f"{len(restored.emptied)} thread(s) have LOST their messages; everything else was "
@@ -426,7 +438,9 @@ def restore(
             "lost what they inherited. To keep them, restore a later point, or a backup from "
             "before that call, into another directory:"
         )
-        raise click.ClickException("\n  ".join([problem, *restored.emptied]))
+        problems.append("\n  ".join([problem, *restored.emptied]))
+    if problems:
+        raise click.ClickException("\n".join(problems))
 
 
 def _describe_rules(rules: Sequence[tuple[str, Rule]], *, are_deleted: bool) -> str:

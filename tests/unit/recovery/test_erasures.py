@@ -195,6 +195,31 @@ def test_unfinished_erasure_is_exported_and_does_not_block_the_restore(world, mo
     assert all(second.is_erased(1, key) for key in ("k", "p3"))
 
 
+@pytest.mark.parametrize(
+    ("rule", "days", "is_outlived"),
+    [
+        (Rule(duration_us=DAY_US), 4, True),
+        (Rule(duration_us=5 * DAY_US), 4, False),
+        (Rule(versions=1), 1, True),
+        (Rule(versions=1), 0, False),
+        (Rule(key_prefix="heartbeat", versions=1), 4, False),
+        (Rule(), 4, False),
+    ],
+)
+def test_a_backup_that_outlived_a_rule_may_have_data_whose_erasure_found_nothing(
+    world, rule, days, is_outlived
+):
+    first = world.new()
+    first.commit(write("k"))
+    first.commit(system_operation(rule))
+    backup = first.back_up()
+    world.offset_us = days * DAY_US
+    world.restore(backup, first.export())
+    assert world.restored.outlived_rules == [("default", rule)] * is_outlived
+    world.restore(backup)  # Whoever passes no log repeats all erasures anyway.
+    assert world.restored.outlived_rules == []
+
+
 def test_retention_keeps_erasures_and_reports_the_forks_that_it_trimmed(world):
     first = world.new()
     first.commit(write("k"))
