@@ -25,6 +25,7 @@ from statehouse_server.core.codec import Head
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
+    agent_of,
     escaped,
     latest_key,
     namespace_key,
@@ -53,6 +54,8 @@ class Source(NamedTuple):
     key_prefix: str
     terms_of: Callable[[Rows, bytes, bytes], set[Term]]
     """Returns the terms of a version, given the key and the value of its record row."""
+    wants_agent: Callable[[Rows, bytes], bool] = lambda _rows, _agent: True
+    """Given an agent's key, False if no query will ever need the versions that it has so far."""
 
 
 def has_value(row: bytes) -> bool:
@@ -112,7 +115,8 @@ class HistoryIndex:
             yield
             if agent >= self._scanned_agent:
                 self._scanned_agent = agent
-                yield from self._scan_records(rows, agent + key_prefix)
+                if self._source.wants_agent(rows, agent):
+                    yield from self._scan_records(rows, agent + key_prefix)
 
     def _scan_records(self, rows: Rows, prefix: bytes) -> Iterator[Pause]:
         previous_key = b""
@@ -146,6 +150,8 @@ class HistoryIndex:
 
     def _add_version(self, rows: Rows, operation: EventOperationRow, commit_ts: int) -> None:
         key = latest_key(operation.namespace, operation.agent_id, operation.key)
+        if not self._source.wants_agent(rows, agent_of(key)):
+            return
         versions = rows.forward(Table.RECORDS, record_key(key, commit_ts, operation.version), key)
         written, previous = next(versions, None), next(versions, None)
         if written is None:

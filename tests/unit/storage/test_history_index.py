@@ -28,6 +28,7 @@ class Bot(History):
 
     def turn(self, thread, user):
         update = AttributesUpdate(set=(("framework", "chat"), ("user_id", user)))
+        self.commit(write("langgraph/write/input", agent=thread))
         self.commit(system_operation(update, agent=thread))
         metadata = Metadata(extra=(("thread_id", thread),))
         return self.commit(write(f"{user}/:note", agent=STORE), metadata=metadata)
@@ -51,7 +52,7 @@ def bot(tmp_path):
 def test_a_query_reads_no_rows_of_other_customers(bot):
     def ask():
         assert [row.agent_id for row in bot.threads(users=["ada"]) if row] == ["t"]
-        assert not any(bot.threads(without=["user_id"]))
+        assert not any(bot.threads(without=["user_id"], names=["framework"]))
         assert not any(bot.memories(unattributed=True))
         for query in (
             {"names": ["ada"]},
