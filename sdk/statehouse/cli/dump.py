@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import sys
-import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -19,9 +18,9 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 import click
-from statehouse_platform.files import allow_rename, sync, sync_directory
 
 from statehouse._shared.command_line import Command
+from statehouse._shared.private_files import replacing
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
 from statehouse._verify import body_of
@@ -140,27 +139,8 @@ def _open_output(target: Path | None) -> Iterator[IO[str]]:
         yield sys.stdout
         output.sync_stdout()
         return
-    if target.exists() and not target.is_file():
-        # A device or a pipe, which a rename would replace with a regular file.
-        with target.open("w", encoding="utf-8") as stream:
-            yield stream
-        return
-    target = target.resolve()
-    # In the target's directory, because a rename cannot cross file systems.
-    with tempfile.NamedTemporaryFile(
-        "w", encoding="utf-8", dir=target.parent, prefix=f".{target.name}.", delete=False
-    ) as temporary:
-        try:
-            yield temporary
-            temporary.flush()
-            sync(temporary.fileno())
-            allow_rename(temporary)
-            Path(temporary.name).replace(target)
-        except BaseException:
-            allow_rename(temporary)
-            Path(temporary.name).unlink(missing_ok=True)
-            raise
-    sync_directory(target.parent)
+    with replacing(target) as file:
+        yield file
 
 
 def _text(snapshot: Snapshot) -> str:

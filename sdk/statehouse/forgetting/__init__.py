@@ -1,10 +1,26 @@
-"""Permanently erases a customer's threads and memories, as `statehousectl forget` does.
+"""Permanently erases a customer's threads and memories, or writes a copy of them.
 
-`forget` and `forget_many` take a client first. With a `Statehouse` they return their result; with
-an `AsyncStatehouse`, await them.
+The functions take a client first. With a `Statehouse` they return their result; with an
+`AsyncStatehouse`, await them.
 """
 
-from statehouse.forgetting._api import Customer, forget, forget_many
-from statehouse.forgetting._results import ForgetIncompleteError, Item, Report
+from statehouse.forgetting._api import Customer, export_customer, forget, forget_many
+from statehouse.forgetting._results import (
+    ExportIncompleteError,
+    ExportReport,
+    ForgetIncompleteError,
+    Item,
+    Report,
+)
 
-__all__ = ["Customer", "ForgetIncompleteError", "Item", "Report", "forget", "forget_many"]
+__all__ = [
+    "Customer",
+    "ExportIncompleteError",
+    "ExportReport",
+    "ForgetIncompleteError",
+    "Item",
+    "Report",
+    "export_customer",
+    "forget",
+    "forget_many",
+]

@@ -1,17 +1,26 @@
-"""The public calls, which check a program's arguments and run `_customer/procedure.py`."""
+"""The public calls, which check a program's arguments and run `_customer` or `_access`."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
 from statehouse.conversations._decoding.tagging import as_label
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import InvalidRequestError, StatehouseError
+from statehouse.forgetting._access.request import AccessRequest, about_a_copy
 from statehouse.forgetting._customer.model import Request
-from statehouse.forgetting._results import ForgetIncompleteError, Report, public_report
+from statehouse.forgetting._results import (
+    ExportIncompleteError,
+    ExportReport,
+    ForgetIncompleteError,
+    Report,
+    public_report,
+)
 from statehouse.integrations.langgraph._format import store_layout
 
 if TYPE_CHECKING:
@@ -101,7 +110,9 @@ async def forget(
 
     Raises:
         ForgetIncompleteError: The report has problems. A dry run never raises this.
-        InvalidRequestError: An argument is invalid, or a decision cannot apply. Nothing was erased.
+        InvalidRequestError: An argument is invalid, or a decision cannot apply. Or an id, a tag or
+            a memory's name matches nothing as given, but does without surrounding whitespace,
+            invisible characters or a final `.0`. Nothing was erased.
         MixedClustersError: The client's addresses belong to two clusters. Nothing was erased.
         NotFoundError: Only memories were named, and one never existed. Nothing was erased.
         StatehouseError: No report could be made, as when the cluster is unavailable. Part of the
@@ -186,6 +197,70 @@ async def forget_many(
     procedure = Procedure(client, jobs, now, on_progress or _ignore_progress)
     await (procedure.preview() if dry_run else procedure.forget(wait_s=wait_s))
     return [_result(entry, dry_run) if isinstance(entry, Job) else entry for entry in entries]
+
+
+@for_both_clients
+async def export_customer(
+    client: AsyncStatehouse,
+    file: str | os.PathLike[str],
+    /,
+    *,
+    metadata: Mapping[str, str | int | float | bool] | None = None,
+    tags: Iterable[str] = (),
+    memories: Iterable[tuple[str, ...] | str] = (),
+    include: Iterable[str] = (),
+    omit: Iterable[str] = (),
+    include_shared: bool = False,
+    accept: Mapping[str, int] | None = None,
+) -> ExportReport:
+    """Write a copy of a customer's conversations and memories, for an access request. Provisional.
+
+    The copy has the threads that `forget` would erase, and the memories under the customer's id
+    that no other user wrote, with their earlier and deleted versions. It never has recorded model
+    requests. Nothing in the cluster changes.
+
+    Args:
+        client: A client with the permissions of `forget`. Everything is read through it.
+        file: The path of the copy, as JSON Lines that only its owner can read. An existing file is
+            replaced once the copy is whole.
+        metadata: As for `forget`. If ids are unique only within a tenant, name the tenant too.
+        tags: As for `forget`.
+        memories: As for `forget`.
+        include: The names of the proposals and shared threads to copy.
+        omit: The names of the proposals, threads and memories to leave out.
+        include_shared: Also copy the threads that other users share.
+        accept: How many places may be missing, by kind: `no-user`, `lost-link` or `undecoded`.
+
+    Returns:
+        The report. It has no problems.
+
+    Raises:
+        ExportIncompleteError: The file was written, but the report has problems.
+        InvalidRequestError: As for `forget`, or the user has threads in several tenants and the
+            filter names none. The file is unchanged, as it is after the errors below.
+        NotFoundError: Only memories were named, and one never existed.
+        OSError: The file cannot be written.
+    """
+    # Not at the top, because the command line must show its help without loading gRPC.
+    from statehouse.forgetting._access.export import export
+
+    with about_a_copy():
+        if not isinstance(file, str | os.PathLike):
+            raise _invalid("file must be a path")
+        customer: Customer = {
+            "metadata": metadata,
+            "tags": tags,
+            "memories": memories,
+            "erase": _strings(include, "include"),
+            "keep": _strings(omit, "omit"),
+            "include_shared": include_shared,
+        }
+        request = AccessRequest.of(_request(customer), _counts(accept or {}))
+    now = datetime.max.replace(tzinfo=UTC)  # Only an age in the filter would use it.
+    report = await export(client, request, Path(file), now, _ignore_progress)
+    if report.problems:
+        raise ExportIncompleteError(report)
+    return report
 
 
 def _request(customer: Customer) -> Request:

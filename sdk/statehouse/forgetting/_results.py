@@ -1,9 +1,10 @@
-"""What the public `forget` returns and raises.
+"""What the public `forget` and `export_customer` return and raise.
 
 These types are stable, so they have only what a program acts on. Unlike the working report in
 `_customer/model.py`, they do not hold the request, whose checked texts must reach no log.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -106,11 +107,57 @@ class ForgetIncompleteError(StatehouseError):
         return type(self), (self.report,), vars(self)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportReport(Model):
+    """What a customer's copy has, and what it leaves out. Provisional.
+
+    Attributes:
+        problems: Why the copy may be incomplete, in words. Empty if nothing is undecided.
+        included: What is in the file.
+        proposed: What may be the customer's. Pass each name in `include=` or `omit=`.
+        shared: Threads that may be someone else's too. Decide about them in the same way.
+        omitted: What `omit=` has left out.
+        gaps: The names of what could not be attributed or decoded, accepted or not, by the kinds of
+            `accept=`. The rest of an `undecoded` item is in the file.
+        written_by_others: As in `Report`. They are left out, and are no problem.
+        unlinked: As in `Report`. They are left out, and are no problem.
+        trimmed: If retention has trimmed anything, says so in words. Otherwise empty.
+    """
+
+    problems: tuple[str, ...]
+    included: tuple[Item, ...]
+    proposed: tuple[Item, ...]
+    shared: tuple[Item, ...]
+    omitted: tuple[Item, ...]
+    gaps: dict[str, tuple[str, ...]]
+    written_by_others: tuple[str, ...]
+    unlinked: tuple[str, ...]
+    trimmed: str
+
+
+class ExportIncompleteError(StatehouseError):
+    """`export_customer` wrote its file, but left out what may be the customer's. Provisional.
+
+    Attributes:
+        report: What is in the file, and what is left to decide. Its `problems` are never empty.
+    """
+
+    def __init__(self, report: ExportReport) -> None:
+        super().__init__(
+            f"{len(report.included):,} item(s) were written, but the copy may be incomplete:"
+            f" {'; '.join(report.problems)}. Decide with this error's `report`, and repeat the call"
+        )
+        self.report = report
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.report,), vars(self)
+
+
 def public_report(report: model.Report, problems: list[str]) -> Report:
     """Return the part of a working report that programs can rely on."""
 
     def items(state: model.ItemState) -> tuple[Item, ...]:
-        return tuple(_public_item(item) for item in report.having(state))
+        return public_items(report.having(state))
 
     findings = report.check.findings if report.check else ()
     return Report(
@@ -131,6 +178,11 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         warnings=tuple(report.warnings),
         trimmed=report.trimmed_summary,
     )
+
+
+def public_items(items: Iterable[model.Item]) -> tuple[Item, ...]:
+    """Return the part of some items that programs can rely on."""
+    return tuple(map(_public_item, items))
 
 
 def _public_item(item: model.Item) -> Item:

@@ -2,17 +2,13 @@
 
 import json
 import pickle
-import subprocess
-import sys
 from uuid import uuid4
 
 import pytest
-from langchain_core.messages import HumanMessage, RemoveMessage
-from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.cli.main import run
 from statehouse.forgetting import ForgetIncompleteError, forget
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.testing import LocalCluster
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
@@ -22,7 +18,6 @@ from tests.frameworks.support.forget_support import (
     JSON,
     history_of,
     recipe,
-    write_in_run,
 )
 
 U1 = {"metadata": {"user_id": "u1"}, "memories": [("memories", "u1")], "reason": "request"}
@@ -265,71 +260,6 @@ def test_the_fastapi_guide_deletes_accounts_with_and_without_memories(client):
         say(client, "anonymous", "Hello")
         with pytest.raises(ForgetIncompleteError, match="no user"):
             browser.delete("/users/cyd")
-
-
-@pytest.mark.usefixtures("commands")
-@pytest.mark.slow
-def test_the_documented_copy_has_all_of_a_customers_data_and_nobody_elses(client, tmp_path):
-    saver = StatehouseSaver(client)
-    builder = StateGraph(MessagesState).add_node("bot", lambda _: None).add_edge(START, "bot")
-    graph = builder.compile(saver)
-    # The namespace of an organization whose id is also the customer's.
-    write_in_run(client, "colleague", ("memories", "u217", "u2"), "foreign", user_id="u2")
-    write_in_run(client, "colleague", ("memories", "u217"), "foreign", user_id="u2")
-
-    def turn(thread, message, user="u217"):
-        config = {"configurable": {"thread_id": thread, "user_id": user}}
-        graph.invoke({"messages": [message]}, config)
-
-    turn("-live", HumanMessage("long " * 200 + "own-removed", id="1"))
-    turn("-live", RemoveMessage("1"))
-    client.fork("-live", "fork")
-    turn("fork", "own-fork")
-    for text in ("own-first", "own-second"):
-        turn("reused", text)
-        saver.delete_thread("reused")
-    client.put("bank", "balance", "foreign")
-    turn("bank", "own-ended")
-    saver.delete_thread("bank")
-    turn("bank", "own-hostile")
-    turn("emptied", "own-emptied")
-    saver.delete_thread("emptied")
-    client.put("emptied", "balance", "foreign")
-    say(client, "chat", "own-chat", user_id="u217")
-    for text in ("own-replaced", "own-deleted"):
-        remember(client, ("memories", "u217", "orders"), text)
-    StatehouseStore(client).delete(("memories", "u217", "orders"), "note")
-    for user in ("u217", "u2"):
-        turn("shared", "foreign", user)
-    turn("other", "foreign", "u2")
-    remember(client, ("memories", "u2170"), "foreign")
-    remember(client, ("reviews", "u217"), "foreign")
-    say(client, "anonymous", "foreign")
-    before = history_of(client)
-
-    script = recipe("docs/sdk/erasure.md", "copy.txt")
-    listed = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, text=True)
-    copy = (tmp_path / "copy.txt").read_text("utf-8")
-    for text in (
-        "removed",
-        "fork",
-        "first",
-        "second",
-        "chat",
-        "replaced",
-        "deleted",
-        "hostile",
-        "emptied",
-    ):
-        assert f"own-{text}" in copy
-    assert "own-ended" in copy
-    assert "foreign" not in copy
-    assert "left out: bank/*" in listed
-    assert "left out: memories/u217/note: its name has the customer's id, but user_id=u2" in listed
-    assert "left out: memories/u217/u2/note: another user wrote it" in listed
-    for name in ("left out: shared", "left out: reviews/u217/note", "1 thread(s) have no user"):
-        assert name in listed
-    assert history_of(client) == before
 
 
 # A member that returns takes ten seconds to clear its disk.

@@ -306,7 +306,7 @@ async def written_in_commits_of(
         for operation in own_commit.operations:
             own_agents.add(operation.agent_id)
         async for event in _read_commit(client, own_commit.commit_ts):
-            for address in _readable_writes(event):
+            for address in readable_writes(event):
                 if address.agent_id not in own_agents:
                     written.append(address)
     return written
@@ -322,7 +322,7 @@ def _is_from_saver(event: ReplayEvent) -> bool:
     return any(operation.key.startswith(THREAD_KEYS) for operation in event.operations)
 
 
-def _readable_writes(event: ReplayEvent) -> list[Address]:
+def readable_writes(event: ReplayEvent) -> list[Address]:
     """Return the keys to which a commit wrote a value that can still be read."""
     addresses = []
     for operation in event.operations:

@@ -112,7 +112,7 @@ class Request:
         names_only_memories = bool(self.memories) and not self.filter
         if not (names_customer or names_only_memories):
             raise InvalidRequestError(
-                "say whom to forget, with metadata such as user_id=u217 or a tag, and no empty"
+                "name the customer, with metadata such as user_id=u217 or a tag, and no empty"
                 " value; nothing was erased"
             )
         for name in self.memories:
@@ -122,7 +122,7 @@ class Request:
                     "the name of a memory is empty or has an empty part; nothing was erased"
                 )
         if contradictions := self.erase & self.keep:
-            raise InvalidRequestError(f"{min(contradictions)} cannot be both erased and kept")
+            raise InvalidRequestError(f"{min(contradictions)} has two decisions that contradict")
         for text in self.checks:
             _reject_unsearchable(text)
         if not set(self.accept).issubset(get_args(GapKind)):
@@ -440,7 +440,7 @@ class RecordedRequests(Model):
         """A phrase that counts `threads`, and names the first few."""
         return (
             f"the recorded model requests of {len(self.threads):,} thread(s) that may quote an"
-            f" erased memory ({_first_names(self.threads)}); their conversations stay"
+            f" erased memory ({first_names(self.threads)}); their conversations stay"
         )
 
     def without(self, threads: Container[str]) -> "RecordedRequests":
@@ -452,7 +452,8 @@ class RecordedRequests(Model):
         )
 
 
-def _first_names(names: Sequence[str]) -> str:
+def first_names(names: Sequence[str]) -> str:
+    """List the first few names, and count the others."""
     listed = ", ".join(names[:_NAMES_SHOWN])
     if len(names) > _NAMES_SHOWN:
         listed += f" and {len(names) - _NAMES_SHOWN:,} more"
@@ -580,7 +581,7 @@ class Gap:
     @property
     def examples(self) -> str:
         """The first few names."""
-        return _first_names(self.names)
+        return first_names(self.names)
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,12 +78,17 @@ class Planner:
     """Reads the state of a request once. Use a new one for each reading."""
 
     def __init__(
-        self, client: AsyncStatehouse, request: Request, progress: ProgressCallback
+        self,
+        client: AsyncStatehouse,
+        request: Request,
+        progress: ProgressCallback,
+        *,
+        histories_max: int | None = None,
     ) -> None:
         self._client = client
         self._request = request
         self._progress = progress
-        self._threads = ThreadSelector(client, request.filter)
+        self._threads = ThreadSelector(client, request.filter, histories_max=histories_max)
 
         # The result so far.
         self._items: dict[Address, Item] = {}

@@ -89,6 +89,7 @@ from statehouse.forgetting._customer.model import (
     own_keys_in,
     requests_of,
 )
+from statehouse.forgetting._customer.near_misses import reject_near_misses
 from statehouse.forgetting._customer.plan import Planner
 from statehouse.models.retention import ErasureStatus
 
@@ -116,8 +117,8 @@ async def preview(
             is searched only once.
 
     Raises:
-        InvalidRequestError: A decision contradicts the plan, or a named memory namespace is above
-            the customer's own.
+        InvalidRequestError: A decision contradicts the plan, a named memory namespace is above the
+            customer's own, or a value matches only without its stray characters.
         NotFoundError: The request names only memories, and one of them never existed.
     """
     job = Job(request)
@@ -258,6 +259,7 @@ class Procedure:
     # -- Planning and erasing ----------------------------------------------------------------------
 
     async def _plan(self, job: Job, progress: ProgressCallback) -> None:
+        await reject_near_misses(self._client, job.request)
         job.report = await self._read_plan(job, progress)
         await _reject_ineffective_decisions(self._client, job.report)
 
@@ -364,7 +366,7 @@ class Procedure:
         assume_erased = selected + [requests_of(thread) for thread in plan.requests.threads]
         plan = _without_proposals_of(plan, assume_erased)
         plan = _add_check(plan, job.found, assume_erased=assume_erased)
-        job.report = await _add_gaps(self._client, plan, progress)
+        job.report = await add_gaps(self._client, plan, progress)
 
     async def _wait_for_disks(
         self, jobs: list[Job], progress: ProgressCallback, *, wait_s: float
@@ -410,7 +412,7 @@ class Procedure:
                 items.append(item)
         report = replace(report, items=tuple(items), waiting=job.waiting)
         report = _add_check(_add_requests(report, attempt.requests), job.found)
-        job.report = await _add_gaps(self._client, report, progress)
+        job.report = await add_gaps(self._client, report, progress)
 
     async def _erase_verdicts(
         self, job: Job, _progress: ProgressCallback, *, wait_s: float
@@ -490,8 +492,8 @@ def _without_proposals_of(plan: Report, erased_anyway: list[Item]) -> Report:
     return replace(plan, items=tuple(items))
 
 
-async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -> None:
-    """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
+async def reject_unknown_acceptances(client: AsyncStatehouse, plan: Report) -> None:
+    """Raise InvalidRequestError if the request accepts something that is not proposed."""
     for name in _unknown_names_to_erase(plan):
         # A script passes `--erase memories/$USER_ID` for a customer without memories too.
         if await memories.is_unused_name_of_customer(client, name, plan.request.customer_ids):
@@ -500,6 +502,11 @@ async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -
             f"{name} is not proposed, so nothing was erased. If it is this customer's"
             " thread and has no user, assign it with `statehousectl threads --assign-users`"
         )
+
+
+async def _reject_ineffective_decisions(client: AsyncStatehouse, plan: Report) -> None:
+    """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
+    await reject_unknown_acceptances(client, plan)
     for item in plan.having("selected"):
         if lost_names := _kept_names_erased_with(item, plan):
             raise InvalidRequestError(
@@ -631,7 +638,7 @@ def _add_check(
     return report.with_unknown(UNREADABLE) if found.is_limited else report
 
 
-async def _add_gaps(client: AsyncStatehouse, report: Report, progress: ProgressCallback) -> Report:
+async def add_gaps(client: AsyncStatehouse, report: Report, progress: ProgressCallback) -> Report:
     """Return a report with what could not be attributed or searched."""
     # A request that only names memories makes no claim to have found a customer's data.
     if report.request.filter:

@@ -77,10 +77,20 @@ USERS_SHOWN_MAX: Final = 3
 
 
 class ThreadSelector:
-    """Applies one filter. It reads each thread's history once, so use a new one to see changes."""
+    """Applies one filter. It reads each thread's history once, so use a new one to see changes.
 
-    def __init__(self, client: AsyncStatehouse, thread_filter: ThreadFilter) -> None:
+    With `histories_max`, it keeps only so many in memory, and reads the others again.
+    """
+
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        thread_filter: ThreadFilter,
+        *,
+        histories_max: int | None = None,
+    ) -> None:
         self._client = client
+        self._histories_max = histories_max
         self._filter = thread_filter
         self._histories: dict[str, ThreadHistory] = {}
         self._listed: set[str] = set()
@@ -258,6 +268,8 @@ class ThreadSelector:
     async def history_of(self, agent_id: str) -> ThreadHistory:
         """Return what can still be read about an agent's users and labels."""
         if agent_id not in self._histories:
+            if len(self._histories) == self._histories_max:
+                self._histories.clear()
             identity = Labels.of([identifying_conditions(self._filter)])
             names = [name for name, _ in identity.indexed_pairs()]
             self._histories[agent_id] = await ThreadHistory.read(self._client, agent_id, names)

@@ -1,0 +1,1 @@
+"""Answers an access request: writes a copy of what `forget` would erase."""
