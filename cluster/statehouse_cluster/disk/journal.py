@@ -192,9 +192,9 @@ class Journal:
             return
         segment = self._segments[-1]
         is_full = segment.size_bytes >= self._segment_bytes and len(segment) > 0
-        # Closing a deleted segment would discard its entries.
+        # Closing a deleted segment would discard its entries, and hide that it was emptied.
         if is_full or time.monotonic() >= self._presence_check_due_at:
-            self._check_presence(segment)
+            self._check_presence(segment, is_full=is_full)
         with self._disk():
             if is_full:
                 segment = self._begin_segment(segment)
@@ -337,9 +337,10 @@ class Journal:
     def _flushed_index(self) -> int:
         return self.last_index - len(self._pending)
 
-    def _check_presence(self, segment: Segment) -> None:
+    def _check_presence(self, segment: Segment, *, is_full: bool) -> None:
         is_lost = segment.presence(self._files) is not Presence.INTACT
-        if (is_lost or segment.has_lost_header(self._files)) and not self.is_temporary:
+        is_lost = is_lost or (is_full and segment.has_lost_header(self._files))
+        if is_lost and not self.is_temporary:
             raise FileLostError(segment.path)
         self._presence_check_due_at = time.monotonic() + self.presence_check_interval_s
 
