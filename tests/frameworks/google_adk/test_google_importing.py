@@ -162,14 +162,6 @@ async def test_what_the_application_wrote_is_never_replaced(ours, file):
     assert [await ours.get_session(**names) for names in SESSIONS] == before
 
 
-async def test_a_deleted_session_is_imported_again(ours, file):
-    await run(file)
-    await ours.delete_session(**CHAT)
-
-    assert await run(file) == (0, summary(0, 3, 1, 2))
-    await check_equal(SqliteSessionService(str(file)), ours)
-
-
 async def test_a_session_with_a_corrupt_event_is_skipped(ours, file):
     with closing(sqlite3.connect(file)) as connection, connection:
         connection.execute("UPDATE events SET event_data = '[' WHERE id = 'a'")

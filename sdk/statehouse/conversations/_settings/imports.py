@@ -1,7 +1,7 @@
 """Tells whether a namespace is a copy whose first import has not finished.
 
 Such a copy can be used at once, but whatever looks through all threads must say that some are
-missing. The importer owns the record: see `ImportRecord`.
+missing. The importer owns the record: see `SourceRecord`.
 """
 
 from __future__ import annotations

@@ -155,7 +155,9 @@ class Migration:
         """Skip the tables that Statehouse has no place for. `contents` describes their rows."""
         for table, content in contents.items():
             self.unread.discard(table)
-            if count := self.database.count(table):
+            with self.database.snapshot():
+                count = self.database.count(table)
+            if count:
                 self.skip(table, f"{count} {content}")
 
     def skip_misplaced(self, table: str) -> None:

@@ -1,20 +1,23 @@
 """Copies ADK's sessions and shared state, and compares each copy with its source.
 
-An import only replaces what an import wrote, which it knows from the reason of the key's last
-commit.
+An import only replaces what an import wrote from a source that was no newer, and leaves out what
+was erased or deleted in Statehouse. A position in the source is the Unix time of a row's change.
 """
 
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
-from statehouse.conversations.model import IMPORT_REASON
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.batching import batches, encoded
+from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.importing.copies import Copy
 from statehouse.integrations._base.items import items_of
 from statehouse.integrations._base.migration import Counts
-from statehouse.integrations.google_adk import records
+from statehouse.integrations.google_adk import importer_tables, records
+from statehouse.integrations.google_adk.importer_tables import SharedState, SourceSession
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_entry
 
 with requires_extra("google-adk"):
@@ -22,61 +25,197 @@ with requires_extra("google-adk"):
     from google.adk.events.event import Event
     from google.adk.sessions import Session, State
 
+_SESSION_KEYS: Final = ("session", "event/", "stored/", ADK_STATE)
 
-async def copy_state(
-    client: AsyncStatehouse, names: tuple[str, ...], state: dict[str, Any], counts: Counts
-) -> None:
-    """Copy the state of an app, a user or a session, except what was changed in Statehouse.
 
-    Raises:
-        ValueError: A value exceeds a limit, or another client wrote it meanwhile.
+@dataclass(frozen=True, slots=True)
+class SessionImporter:
+    """One import. Each of its steps is repeated after a ConflictError.
+
+    Attributes:
+        client: The client to use.
+        database: The source.
+        force: Whether an older value may replace a newer one that was only imported.
     """
-    agent_id = records.agent_of(*names)
-    rows = await client.scan_prefix(agent_id, ADK_STATE)
-    stored, by_key = records.state_of(rows), {r.key: r for r in rows}
-    changes = _differences(state, stored)
-    counts.present += len(state) - len(changes)
-    for name in changes.keys() & stored.keys():
-        if not await _was_imported(client, agent_id, by_key[adk_state_entry(name, None)[0]]):
-            del changes[name]
+
+    client: AsyncStatehouse
+    database: Database
+    force: bool
+
+    async def copy_state(self, source: SharedState, counts: Counts) -> None:
+        """Copy the state of an app or a user, except what was changed in Statehouse.
+
+        Raises:
+            ValueError: The row is corrupt, or a value exceeds a limit.
+        """
+        agent_id, state = records.agent_of(*source.names), importer_tables.json_object(source.text)
+        head, rows = await self.client.read(Get(agent_id, "session"), Scan(agent_id, ADK_STATE))
+        changes = _differences(state, records.state_of(rows))
+        if changes:
+            copy = await Copy.read(self.client, agent_id, records.ACTOR, (ADK_STATE,), head)
+            position, outcome = importer_tables.seconds(source.update_time), Counts()
+            allowed = await self._allowed_changes(copy, changes, rows, position, outcome)
+            await self._write_state(copy, allowed, position)
+            counts.new += len(allowed)
+            counts.erased += outcome.erased
+            counts.left_deleted += outcome.left_deleted
+            name = f"state of {'/'.join(source.names)}"
+            counts.skipped += [f"{name}: not copied: {reason}" for reason in outcome.skipped]
+        counts.present += len(state) - len(changes)
+
+    async def copy_session(self, names: tuple[str, ...], counts: Counts) -> None:
+        """Copy the missing events of a session, unless it was continued or removed in Statehouse.
+
+        Raises:
+            ValueError: It is corrupt, or cannot be stored.
+        """
+        source = importer_tables.read_session(self.database, names)
+        if source is None:
+            return
+        session, name = source.session, f"session {'/'.join(names)}"
+        _check(session)
+        agent_id, events = records.agent_of(*names), list(map(records.as_json, session.events))
+        stored = await _StoredSession.read(self.client, agent_id)
+        if stored.equals(session, events):
+            counts.present += 1
+            return
+        copy = await Copy.read(self.client, agent_id, records.ACTOR, _SESSION_KEYS, stored.head)
+        is_ours = not stored.head.exists or stored.head.commit_ts in copy.imports
+        if copy.was_erased(source.created_at):
+            counts.erased += 1
+            if stored.head.exists and events and records.dedup_key(events[-1]) not in copy.keys:
+                counts.skipped.append(
+                    f"{name}: it was erased in Statehouse, so its new events were not copied"
+                )
+        elif not stored.head.exists and _was_deleted(copy, source, stored.head):
+            counts.left_deleted += 1
+        elif not all(map(_is_same_event, events, stored.events)):
+            counts.skipped.append(f"{name}: Statehouse already has different events")
+        elif is_ours and len(stored.events) <= len(events):
+            await self._extend(copy, source, stored.head, events[len(stored.events) :])
+            written = await _StoredSession.read(self.client, agent_id, at=copy.unchanged_since)
+            if not written.equals(session, events):
+                raise ValueError("its copy differs from the source")
+            counts.new += 1
+        elif len(stored.events) >= len(events) and session.state.keys() <= stored.state.keys():
+            counts.present += 1
+        else:
             counts.skipped.append(
-                f"state of {'/'.join(names)}: not copied: Statehouse has a different {name!r}"
+                f"{name}: it was continued in Statehouse, so the rest was not copied"
             )
-    entries = [adk_state_entry(name, value) for name, value in changes.items()]
-    for batch in batches(entries, lambda entry: len(encoded(entry)[1]), operations=2):
-        await _commit(client, partial(_replace_state, agent_id, dict(batch), by_key))
-    if changes and _differences(changes, await _stored_state(client, agent_id)):
-        raise ValueError("its copy differs from the source")
-    counts.new += len(changes)
+
+    async def _allowed_changes(
+        self,
+        copy: Copy,
+        changes: dict[str, Any],
+        rows: list[StateResult],
+        position: float,
+        outcome: Counts,
+    ) -> dict[str, Any]:
+        """Return the changes that undo nothing in Statehouse, and count the others."""
+        allowed, rows_by_key = {}, {row.key: row for row in rows}
+        for name, value in changes.items():
+            key, _ = adk_state_entry(name, value)
+            row = rows_by_key.get(key)
+            written_at = copy.imported_at.get(key, 0) if row is None else row.commit_ts
+            if row is None and copy.was_key_erased(key):
+                outcome.erased += 1
+            elif row is None and await self._was_value_deleted(copy, key, {name: value}):
+                outcome.left_deleted += 1
+            elif row is not None and row.commit_ts not in copy.imports:
+                outcome.skipped.append(f"Statehouse has a different {name!r}")
+            elif copy.is_newer(written_at, position) and not self.force:
+                outcome.skipped.append(
+                    f"Statehouse has a newer {name!r} than this database, which may be a backup or"
+                    " a lagging replica. --force overwrites it"
+                )
+            else:
+                allowed[name] = value
+        return allowed
+
+    async def _was_value_deleted(self, copy: Copy, key: str, entry: dict[str, Any]) -> bool:
+        """Return whether a missing key was imported with the value that the source still has."""
+        if key not in copy.imported_at:
+            return False
+        with suppress(TrimmedError):
+            row = await self.client.get_state(copy.agent_id, key, at=copy.imported_at[key])
+            return not (row.exists and _differences(entry, records.state_of([row])))
+        return True
+
+    async def _write_state(self, copy: Copy, state: dict[str, Any], position: float) -> None:
+        entries = [adk_state_entry(name, value) for name, value in state.items()]
+        for batch in batches(entries, lambda entry: len(encoded(entry)[1]), operations=2):
+            async with copy.commit(position) as tx:
+                for key, value in batch:
+                    tx.put(copy.agent_id, key, encoded(value)[0])
+        if state and _differences(state, records.state_of(await copy.scan(ADK_STATE))):
+            raise ValueError("its copy differs from the source")
+
+    async def _extend(
+        self, copy: Copy, source: SourceSession, head: StateResult, events: list[dict[str, Any]]
+    ) -> None:
+        """Append events, each with its changes of the session's own state."""
+        session, position, revision = source.session, _position(source), head.commit_ts
+        if not head.exists:
+            async with copy.commit(position) as tx:
+                await _create(session, tx)
+            revision = copy.unchanged_since
+        for index, event in enumerate(events, len(session.events) - len(events)):
+            async with copy.commit(position, run_id=event["invocation_id"]) as tx:
+                await records.write_event(self.client, tx, copy.agent_id, event, revision)
+                _write_effects(tx, session, event, index)
+            revision = copy.unchanged_since
+        corrections = await self._correct_state(copy, source)
+        last_update_time = events[-1]["timestamp"] if events else head.value
+        if last_update_time != session.last_update_time or corrections:
+            async with copy.commit(position) as tx:
+                tx.write(copy.agent_id, "session", session.last_update_time)
+
+    async def _correct_state(self, copy: Copy, source: SourceSession) -> dict[str, Any]:
+        """Events are ordered by their clocks, so replaying them may not give the source's state."""
+        rows, position = await copy.scan(ADK_STATE), _position(source)
+        changes = _differences(source.session.state, records.state_of(rows))
+        outcome = Counts()
+        allowed = await self._allowed_changes(copy, changes, rows, position, outcome)
+        if outcome.skipped:
+            raise ValueError(outcome.skipped[0])
+        await self._write_state(copy, allowed, position)
+        return allowed
 
 
-async def copy_session(client: AsyncStatehouse, source: Session, counts: Counts) -> None:
-    """Copy the missing events of a session, unless it was continued in Statehouse.
+@dataclass(frozen=True, slots=True)
+class _StoredSession:
+    head: StateResult
+    events: list[Any]
+    state: dict[str, Any]
 
-    Raises:
-        ValueError: It cannot be stored, or another client wrote it meanwhile.
-    """
-    _check(source)
-    names = source.app_name, source.user_id, source.id
-    agent_id, events = records.agent_of(*names), list(map(records.as_json, source.events))
-    head = await client.get_state(agent_id, "session")
-    stored = await _stored_events(client, agent_id) if head.exists else []
-    is_ours = not head.exists or await _was_imported(client, agent_id, head)
-    if not all(map(_is_same_event, events, stored)):
-        counts.skipped.append(f"session {'/'.join(names)}: Statehouse already has different events")
-    elif is_ours and len(stored) <= len(events):
-        has_changed = await _extend(client, source, head, events[len(stored) :])
-        await _verify(client, agent_id, source, events)
-        counts.new += has_changed
-        counts.present += not has_changed
-    elif len(stored) >= len(events) and source.state.keys() <= (
-        (await _stored_state(client, agent_id)).keys()
-    ):
-        counts.present += 1
-    else:
-        counts.skipped.append(
-            f"session {'/'.join(names)}: it was continued in Statehouse, so the rest was not copied"
+    @classmethod
+    async def read(
+        cls, client: AsyncStatehouse, agent_id: str, at: int | None = None
+    ) -> "_StoredSession":
+        head, events, state = await client.read(
+            Get(agent_id, "session"), Scan(agent_id, "event/"), Scan(agent_id, ADK_STATE), at=at
         )
+        return cls(head, items_of(events), records.state_of(state))
+
+    def equals(self, session: Session, events: list[dict[str, Any]]) -> bool:
+        return (
+            self.head.value == session.last_update_time
+            and len(self.events) == len(events)
+            and all(map(_is_same_event, events, self.events))
+            and records.digest(self.state) == records.digest(session.state)
+        )
+
+
+def _position(source: SourceSession) -> float:
+    """A session's update time is that of an event, whose clock may be slow."""
+    return max(source.created_at, source.session.last_update_time)
+
+
+def _was_deleted(copy: Copy, source: SourceSession, head: StateResult) -> bool:
+    # A rollback deletes the keys, and leaves the agent.
+    is_key_deleted = head.commit_ts > copy.removed_at and not copy.erasures
+    return is_key_deleted or copy.was_removed(source.created_at, _position(source))
 
 
 def _check(source: Session) -> None:
@@ -86,107 +225,25 @@ def _check(source: Session) -> None:
         raise ValueError("its own state has keys of the app or the user")
 
 
-async def _extend(
-    client: AsyncStatehouse, source: Session, head: StateResult, events: list[dict[str, Any]]
-) -> bool:
-    """Append events, each with its changes of the session's own state. Return whether it wrote."""
-    names = source.app_name, source.user_id, source.id
-    revision = head.commit_ts if head.exists else await _commit(client, partial(_create, source))
-    for index, event in enumerate(events, len(source.events) - len(events)):
-        append = partial(_append, client, source, event, index, revision)
-        revision = await _commit(client, append, run_id=event["invocation_id"])
-    # Events are ordered by their clocks, so replaying them may not give the source's state.
-    corrections = Counts()
-    await copy_state(client, names, source.state, corrections)
-    last_update_time = events[-1]["timestamp"] if events else head.value
-    if last_update_time != source.last_update_time or corrections.new:
-        revision = await _commit(client, partial(_set_update_time, source, revision))
-    return revision != head.commit_ts
-
-
 async def _create(source: Session, tx: AsyncTransaction) -> None:
     """Write the session with the state that no event changes. Other initial values are unknown."""
     changed = {name for event in source.events for name in event.actions.state_delta}
     state = {name: value for name, value in source.state.items() if name not in changed}
     start = {"last_update_time": source.events[0].timestamp} if source.events else {}
-    await records.create(tx, source.model_copy(update={"state": state} | start))
+    try:
+        await records.create(tx, source.model_copy(update={"state": state} | start))
+    except AlreadyExistsError as error:
+        raise ValueError(str(error)) from None
 
 
-async def _append(
-    client: AsyncStatehouse,
-    source: Session,
-    event: dict[str, Any],
-    index: int,
-    revision: int,
-    tx: AsyncTransaction,
+def _write_effects(
+    tx: AsyncTransaction, source: Session, event: dict[str, Any], index: int
 ) -> None:
-    agent_id = await _require_revision(tx, source, revision)
-    await records.write_event(client, tx, agent_id, event, revision)
+    """Write what the event at an index does to the session's own state and tags."""
     delta = event.get("actions", {}).get("state_delta", {})
     own_changes = {name: value for name, value in delta.items() if name in source.state}
     records.write_state(tx, source, own_changes)
     records.tag(tx, source, map(source.events.__getitem__, range(index, -1, -1)))
-
-
-async def _set_update_time(source: Session, revision: int, tx: AsyncTransaction) -> None:
-    agent_id = await _require_revision(tx, source, revision)
-    tx.write(agent_id, "session", source.last_update_time)
-
-
-async def _require_revision(tx: AsyncTransaction, source: Session, revision: int) -> str:
-    """Return the session's agent, after making the commit depend on its revision."""
-    agent_id = records.agent_of(source.app_name, source.user_id, source.id)
-    if (await tx.get_state(agent_id, "session")).commit_ts != revision:
-        raise ValueError("another client wrote it during the import")
-    return agent_id
-
-
-async def _replace_state(
-    agent_id: str, values: dict[str, Any], old: dict[str, StateResult], tx: AsyncTransaction
-) -> None:
-    for key, row in (await tx.get_many(agent_id, list(values))).items():
-        if row.exists and (key not in old or row.commit_ts != old[key].commit_ts):
-            raise ValueError("another client wrote it during the import")
-        tx.put(agent_id, key, encoded(values[key])[0])
-
-
-async def _commit(
-    client: AsyncStatehouse, change: Callable[[AsyncTransaction], Awaitable[None]], **metadata: Any
-) -> int:
-    """Run a transaction, and return its commit_ts."""
-
-    async def write(tx: AsyncTransaction) -> Any:
-        await change(tx)
-        return tx
-
-    try:
-        tx = await client.transact(write, actor=records.ACTOR, reason=IMPORT_REASON, **metadata)
-    except (AlreadyExistsError, ConflictError) as error:
-        raise ValueError(str(error)) from None
-    return int(tx.commit_ts)
-
-
-async def _was_imported(client: AsyncStatehouse, agent_id: str, row: StateResult) -> bool:
-    versions = client.history(agent_id, row.key, reverse=True, limit=1, preview_bytes=0)
-    latest = [(version.commit_ts, version.metadata.reason) async for version in versions]
-    return latest == [(row.commit_ts, IMPORT_REASON)]
-
-
-async def _verify(
-    client: AsyncStatehouse, agent_id: str, source: Session, events: list[dict[str, Any]]
-) -> None:
-    stored, state = await _stored_events(client, agent_id), await _stored_state(client, agent_id)
-    has_same_events = len(stored) == len(events) and all(map(_is_same_event, events, stored))
-    if not has_same_events or records.digest(state) != records.digest(source.state):
-        raise ValueError("its copy differs from the source")
-
-
-async def _stored_events(client: AsyncStatehouse, agent_id: str) -> list[Any]:
-    return items_of(await client.scan_prefix(agent_id, "event/"))
-
-
-async def _stored_state(client: AsyncStatehouse, agent_id: str) -> dict[str, Any]:
-    return records.state_of(await client.scan_prefix(agent_id, ADK_STATE))
 
 
 def _is_same_event(first: dict[str, Any], second: dict[str, Any]) -> bool:

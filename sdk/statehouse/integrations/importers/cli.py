@@ -71,10 +71,12 @@ def main(
     with its source. The exit code is 1 if anything was skipped.
 
     The application may keep running. Run the command again to resume, or to copy what has changed.
-    A repeat also deletes the LangGraph threads and items that are gone from SOURCE, unless you
-    changed them in Statehouse, and leaves out those that were erased in Statehouse. It refuses
-    another database and an older state of SOURCE. Even with --force, it refuses a namespace that a
-    LangGraph application has written to.
+    A repeat leaves out what was erased or deleted in Statehouse, and an older state of SOURCE
+    overwrites nothing.
+
+    With LangGraph, a repeat also deletes the threads and items that are gone from SOURCE, unless
+    you changed them in Statehouse, and refuses another database. Even with --force, it refuses a
+    namespace that a LangGraph application has written to.
     """
     with _reported_errors("import"), _open(source) as database:
         migration = Migration(

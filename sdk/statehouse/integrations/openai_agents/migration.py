@@ -1,9 +1,12 @@
 """Finds the OpenAI Agents SDK's tables in the source of an import. Needs it only to copy them."""
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from statehouse import AsyncStatehouse
+from statehouse.integrations._base.importing.commits import run_step
+from statehouse.integrations._base.importing.sources import incomplete_until_done
 from statehouse.integrations._base.migration import Counts, Migration
 
 _BOOKKEEPING_TABLES: Final = {
@@ -34,14 +37,16 @@ async def _copy_sessions(migration: Migration, table: str) -> Counts:
     from statehouse.integrations.openai_agents.importer import copy_session, session_ids
 
     counts, database = Counts(), migration.database
-    migration.warn_of_personal_ids("session ids", map(str, session_ids(database, table)))
-    # Two concurrent imports would both add the same items.
+    ids = session_ids(database, table)
+    migration.warn_of_personal_ids("session ids", map(str, ids))
+    # Concurrent imports would only make each other's commits fail.
     async with (
         AsyncStatehouse(migration.url) as client,
         client.lease("statehouse-import", "openai-agents"),
+        incomplete_until_done(client, f"openai-agents {table}"),
     ):
-        with migration.progress(session_ids(database, table)) as sessions:
+        with migration.progress(ids) as sessions:
             for session_id in sessions:
-                with counts.skip_invalid(f"session {session_id}"):
-                    await copy_session(database, table, client, session_id, counts)
+                step = partial(copy_session, database, table, client, session_id, counts)
+                await run_step(client, counts, f"session {session_id}", step)
     return counts

@@ -38,9 +38,9 @@ from statehouse.integrations.langgraph import (
 from statehouse.integrations.langgraph._format.layout import Serialized
 from statehouse.integrations.langgraph._transfer.importer import (
     procedure,
-    sources,
     store,
     tables,
+    takeover,
     threads,
     workers,
 )
@@ -368,7 +368,7 @@ def test_a_switch_stops_the_import_that_is_running(source, ours, monkeypatch):
     monkeypatch.setattr(workers, "WORKERS", 1)
     monkeypatch.setattr(workers, "_CHECK_INTERVAL_S", 0.01)
     noticed, copy = asyncio.Event(), ThreadCopier.run
-    before_each_call(monkeypatch, sources, "_in_use_message", lambda *_: noticed.set())
+    before_each_call(monkeypatch, takeover, "_in_use_message", lambda *_: noticed.set())
 
     async def switch_and_copy(copier):
         await asyncio.to_thread(ours.say, "cy", "hello")

@@ -7,8 +7,7 @@ thread's last commit in Statehouse nor its rows in the database have changed.
 from typing import Final, NamedTuple
 
 from statehouse import AsyncStatehouse
-from statehouse.integrations._base.database import Database
-from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
+from statehouse.integrations._base.database import Database, digest_of
 from statehouse.integrations.langgraph._transfer.importer.tables import SaverTables
 
 _TABLE: Final = "statehouse_exports"

@@ -1,25 +1,13 @@
-"""Finds what was erased in Statehouse, which an import must not bring back.
+"""Finds the threads that were erased in Statehouse, which an import must not bring back."""
 
-An erasure leaves no value and no digest. What it does leave is its own event, which retention never
-trims, and for a while the names of the keys.
-"""
-
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
-from typing import Final
-
-from statehouse import AsyncStatehouse, StateResult
-from statehouse.errors import AgentNotFoundError
-from statehouse.integrations._base.recorded_requests import erases_only_requests
+from statehouse import AsyncStatehouse
+from statehouse.integrations._base.importing.erasures import all_events, erasures_in
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
     GraphKeys,
 )
-from statehouse.models.events import ErasureChange, ReplayEvent
-
-_CACHED_AGENTS_MAX: Final = 1000
+from statehouse.models.events import ReplayEvent
 
 
 async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
@@ -28,7 +16,7 @@ async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
     That is None if it was never erased, and "" if retention has removed those ids.
     """
     erased_id, highest_id = None, ""
-    async for event in _all_events(client, agent_id):
+    async for event in all_events(client, agent_id):
         if erases_thread(event):
             erased_id = highest_id
         for operation in event.operations:
@@ -39,98 +27,4 @@ async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
 
 def erases_thread(event: ReplayEvent) -> bool:
     """Return whether a commit erases some or all of the saver's keys, other than its requests."""
-    for erasure in _erasures_in(event):
-        if erases_only_requests(erasure):
-            continue
-        is_within_thread = (erasure.key or erasure.prefix).startswith(THREAD_KEYS)
-        if is_within_thread or erasure.covers(THREAD_KEYS, 0):
-            return True
-    return False
-
-
-class ErasedItems:
-    """Tells the store items that were erased from those that were deleted, or are new."""
-
-    def __init__(self, client: AsyncStatehouse) -> None:
-        self._client = client
-        self._erasures: dict[str, list[ErasureChange]] = {}
-        self._replay_lock = asyncio.Lock()
-        """One agent may hold every customer's items, so the workers share one replay of it."""
-
-    async def includes(self, agent_id: str, row: StateResult) -> bool:
-        """Return whether a key that has no value was ever erased."""
-        if row.version:
-            readable_versions = 0
-            async for version in self._client.history(agent_id, row.key, preview_bytes=0):
-                if version.erased:
-                    return True
-                readable_versions += not version.trimmed
-            if readable_versions == row.version:
-                return False
-        elif not await _removed_at(self._client, agent_id):
-            return False
-        # Retention may have removed the versions, and those of a removed agent without a trace.
-        async with self._replay_lock:
-            erasures = await self._erasures_of(agent_id)
-        return any(erasure.covers(row.key, 0) for erasure in erasures)
-
-    async def _erasures_of(self, agent_id: str) -> list[ErasureChange]:
-        if agent_id not in self._erasures:
-            erasures = []
-            async for event in _all_events(self._client, agent_id):
-                erasures += _erasures_in(event)
-            if len(self._erasures) >= _CACHED_AGENTS_MAX:
-                self._erasures.clear()
-            self._erasures[agent_id] = erasures
-        return self._erasures[agent_id]
-
-
-def _erasures_in(event: ReplayEvent) -> list[ErasureChange]:
-    erasures = []
-    for operation in event.operations:
-        change = operation.system_change
-        # `forget` takes notes by erasing what precedes the first commit, which is nothing.
-        if isinstance(change, ErasureChange) and change.before != 1:
-            erasures.append(change)
-    return erasures
-
-
-async def _all_events(client: AsyncStatehouse, agent_id: str) -> AsyncIterator[ReplayEvent]:
-    """Yield the events of every agent that has had an id, oldest first, without their values."""
-    ends: list[int] = []
-    if removed_at := await _removed_at(client, agent_id):
-        limit = (await client.head()).commit_ts
-        while removed_at:
-            ends.insert(0, await _last_point_before_reuse(client, agent_id, removed_at, limit))
-            limit = removed_at - 1
-            removed_at = await _removed_at(client, agent_id, at=limit)
-    last_commit_ts = 0
-    for end_ts in (*ends, None):
-        async for event in client.replay(agent_id, end_ts=end_ts, preview_bytes=0):
-            if event.commit_ts > last_commit_ts:
-                last_commit_ts = event.commit_ts
-                yield event
-
-
-async def _last_point_before_reuse(
-    client: AsyncStatehouse, agent_id: str, removed_at: int, limit: int
-) -> int:
-    """Bisect for the last `end_ts`, up to a limit, with which a replay shows a removed agent.
-
-    A replay that ends at the removal would miss a later erasure, as by `forget`.
-    """
-    low, high, point = removed_at, limit, limit  # Most ids are not reused.
-    while low < high:
-        oldest = client.replay(agent_id, end_ts=point, limit=1, preview_bytes=0)
-        if [event async for event in oldest if event.commit_ts <= removed_at]:
-            low = point
-        else:
-            high = point - 1
-        point = (low + high + 1) // 2
-    return low
-
-
-async def _removed_at(client: AsyncStatehouse, agent_id: str, at: int | None = None) -> int:
-    with suppress(AgentNotFoundError):
-        return (await client.lineage(agent_id, at=at, forks=False)).removed_at
-    return 0
+    return bool(erasures_in(event, (THREAD_KEYS,)))

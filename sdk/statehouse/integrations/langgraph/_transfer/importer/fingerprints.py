@@ -1,6 +1,5 @@
 """What is stored with each copy, so that a repeat can tell whether its source has changed."""
 
-from hashlib import sha256
 from typing import Any, Self
 
 import msgspec
@@ -31,8 +30,3 @@ class Stamp(msgspec.Struct, frozen=True, omit_defaults=True):
     def to_dict(self) -> dict[str, Any]:
         """Return the form in which it is stored."""
         return dict(msgspec.to_builtins(self))
-
-
-def digest_of(parts: list[Any]) -> str:
-    """Return a short digest of the columns of some rows."""
-    return sha256(msgspec.msgpack.encode(parts)).hexdigest()[:32]

@@ -1,6 +1,6 @@
 """The steps that the imports of threads and of store items have in common.
 
-1. Check that the namespace is still a copy of this source. See sources.py.
+1. Check that the namespace is still a copy of this source. See `Source` and takeover.py.
 2. List the source, with a fingerprint of each entry in place of its values.
 3. Compare that list with the `Stamp` of each copy in Statehouse.
 4. Delete the copies of what is gone from the source.
@@ -21,13 +21,13 @@ from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
-from statehouse import AsyncStatehouse, ConflictError, StaleOwnerError, StatehouseError
-from statehouse.conversations.clients import raising_abort_cause
-from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse import AsyncStatehouse, StatehouseError
+from statehouse.integrations._base.importing.commits import run_step
+from statehouse.integrations._base.importing.sources import Source
 from statehouse.integrations._base.migration import Counts, Migration, RefusedError
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
-from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord, Source
+from statehouse.integrations.langgraph._transfer.importer.takeover import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.workers import Step, Workers
 
 PAGE_SIZE: Final = 500
@@ -214,12 +214,7 @@ class Importer(ABC):
         await workers.for_each(entries, copy)
 
     async def _run_step(self, step: Step, entry: Entry) -> None:
-        name = self._describe(entry)
-        try:
-            with self._counts.skip_invalid(name), raising_abort_cause():
-                await retry_conflicts(self._client, partial(step, entry))
-        except (ConflictError, StaleOwnerError):
-            self._counts.skipped.append(f"{name}: it is in use in Statehouse; repeat the import")
+        await run_step(self._client, self._counts, self._describe(entry), partial(step, entry))
 
     async def _agent_pages(self, prefix: str = "") -> AsyncIterator[list[str]]:
         after = ""

@@ -11,11 +11,12 @@ from typing import Any, Final
 from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan
-from statehouse._shared import markers
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.database import utc
+from statehouse.integrations._base.importing.commits import begin_import
+from statehouse.integrations._base.importing.erasures import ErasedItems
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format import sql_vectors
 from statehouse.integrations.langgraph._format.sql_vectors import Vector, to_embedding
@@ -28,15 +29,14 @@ from statehouse.integrations.langgraph._format.store_layout import (
     memory_name,
 )
 from statehouse.integrations.langgraph._store.items import StoredItem, server_ttl, stored_form
-from statehouse.integrations.langgraph._transfer.importer.erasures import ErasedItems
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
 from statehouse.integrations.langgraph._transfer.importer.procedure import (
     PAGE_SIZE,
     Importer,
 )
-from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.store_table import ItemRow, StoreTable
+from statehouse.integrations.langgraph._transfer.importer.takeover import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.workers import Step, Workers
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 from statehouse.models import Attached, Embedding
@@ -234,9 +234,7 @@ class ItemImporter(Importer):
         return StoredItem(entry.agent_id, row)
 
     def _begin_replacing(self, old: StoredItem) -> AsyncTransaction:
-        tx = self._client.begin_transaction(
-            actor=STORE_ACTOR, reason=IMPORT_REASON, extra=markers.keep("reason")
-        )
+        tx = begin_import(self._client, STORE_ACTOR)
         read_at = old.row.served_at
         tx.require(old.agent_id, old.row.key, version=old.row.version, unchanged_since=read_at)
         if old.row.version and not old.row.exists:

@@ -4,10 +4,9 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from statehouse.integrations._base.database import Database, utc
+from statehouse.integrations._base.database import Database, digest_of, utc
 from statehouse.integrations.langgraph._format import sql_vectors
 from statehouse.integrations.langgraph._format.store_layout import Namespace
-from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 
 
 class ItemRow(NamedTuple):

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from langgraph.checkpoint.serde.types import TASKS
 
-from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.database import Database, digest_of
 from statehouse.integrations.langgraph._format.layout import (
     LANGUAGE,
     TYPESCRIPT,
@@ -32,7 +32,6 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._saver.writer import Checkpoint
-from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 
 _SPLITTABLE_CODECS: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_CHANNEL_FORMAT: Final = 4

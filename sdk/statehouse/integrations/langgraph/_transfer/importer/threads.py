@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse._shared import markers
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
+from statehouse.integrations._base.importing.commits import begin_import
+from statehouse.integrations._base.importing.erasures import last_removal
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
@@ -35,12 +36,12 @@ from statehouse.integrations.langgraph._transfer.importer.erasures import (
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
 from statehouse.integrations.langgraph._transfer.importer.procedure import PAGE_SIZE, Importer
-from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.tables import (
     CheckpointIds,
     Outline,
     SaverTables,
 )
+from statehouse.integrations.langgraph._transfer.importer.takeover import ImportRecord
 from statehouse.models.events import LeaseChange, ReplayEvent
 
 
@@ -149,6 +150,8 @@ class ThreadImporter(Importer):
         if not outline.summary.checkpoints:
             await self._delete(entry)  # It was deleted after the listing.
             return
+        if stored.is_empty:
+            await self._check_not_just_cleared(entry.agent_id)
         if self._was_erased(outline, await self._erased_id(entry.agent_id, stored)):
             self._leave_out(outline, stored)
         elif stored.is_empty or not stored.is_corrected:
@@ -157,6 +160,11 @@ class ThreadImporter(Importer):
             self._report_conflict(outline)
         else:
             self._counts.present += outline.summary.checkpoints
+
+    async def _check_not_just_cleared(self, agent_id: str) -> None:
+        """The regular check would notice an application's deletion only after it was undone."""
+        if await last_removal(self._client, agent_id) > self._record.checked_through:
+            await self._record.check_no_application()
 
     async def _update_or_replace(self, outline: Outline, stored: _StoredThread) -> None:
         """Append to a copy, unless the source has cleared, pruned or rewritten the thread."""
@@ -216,9 +224,7 @@ class ThreadImporter(Importer):
         return stored
 
     async def _remove(self, agent_id: str, *, unchanged_since: int) -> int:
-        tx = self._client.begin_transaction(
-            actor="langgraph", reason=IMPORT_REASON, extra=markers.keep("reason")
-        )
+        tx = begin_import(self._client, "langgraph")
         tx.require(agent_id, unchanged_since=unchanged_since)
         tx.remove_agent(agent_id)
         return await tx.commit()
