@@ -6,8 +6,11 @@ conversation of their name.
 
 import asyncio
 import json
+import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from importlib.util import find_spec
 from pkgutil import iter_modules
@@ -29,6 +32,7 @@ from statehouse.integrations.mcp_server import cli as mcp_cli
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.openai_agents import StatehouseSession
 
+from scripts.bench import checkout
 from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
@@ -36,6 +40,7 @@ from statehouse import (
     conversations,
     forgetting,
     integrations,
+    provenance,
 )
 
 
@@ -61,6 +66,14 @@ class Source:
         result = CliRunner().invoke(command, [*arguments, *options], catch_exceptions=False)
         assert code in (None, result.exit_code), result.output
         return result.output
+
+    def import_with(self, environment):
+        """Import with the client of another release."""
+        command, arguments = self.arguments()
+        package = command.callback.__module__.removesuffix(".cli")
+        settings = {name: os.environ[name] for name in ("STATEHOUSE_URL", "STATEHOUSE_NAMESPACE")}
+        line = [sys.executable, "-P", "-m", package, *arguments]
+        subprocess.run(line, env=environment | settings, check=True)
 
     def forget(self, user, **options):
         with Statehouse() as client:
@@ -95,12 +108,12 @@ class Adk(Source):
     def names(self, user):
         return {"app_name": "shop", "user_id": user, "session_id": user}
 
-    def say(self, user, text):
+    def say(self, user, text, state=()):
         async def say():
             service, names = SqliteSessionService(str(self.file)), self.names(user)
             session = await service.get_session(**names) or await service.create_session(**names)
             content = Content(role="user", parts=[Part(text=text)])
-            actions = EventActions(state_delta={"user:last": text})
+            actions = EventActions(state_delta={"user:last": text, **dict(state)})
             event = Event(author="user", invocation_id="i", content=content, actions=actions)
             await service.append_event(session, event)
 
@@ -197,6 +210,12 @@ def source(request, statehouse, tmp_path):
     source.say("ada", CARD)
     source.say("ben", "one")
     return source
+
+
+@pytest.fixture(scope="module")
+def release_0_15(tmp_path_factory):
+    """The environment of a client that sets no markers, so an erasure takes its reasons."""
+    return checkout.environment(checkout.export("1b597cb2", tmp_path_factory.mktemp("old") / "src"))
 
 
 def has_text(client, text):
@@ -428,3 +447,67 @@ def test_a_session_that_the_source_deletes_after_the_listing_is_passed_over(sour
     before_commit(monkeypatch, lambda: source.clear_in_source("ben"))
     source.import_()
     assert (source.texts("ada"), source.texts("ben")) == ([CARD], [])
+
+
+@pytest.mark.slow
+def test_a_customer_whom_0_15_imported_stays_forgotten(source, release_0_15, statehouse):
+    source.import_with(release_0_15)
+    source.forget("ada")
+    assert any(event.metadata.erased for event in statehouse.replay())
+    source.say("ben", "two")
+    for _ in range(2):
+        assert "left out as erased" in source.import_(code=source.code_after_erasure)
+        source.forget("ada")
+    assert not has_text(statehouse, CARD)
+    assert source.texts("ben") == (["one"] if isinstance(source, Mcp) else ["one", "two"])
+
+
+@pytest.mark.slow
+@only("openai_agents")
+def test_what_0_15_imported_may_be_cleared_or_popped(source, release_0_15):
+    source.say("ben", "popped")
+    source.import_with(release_0_15)
+    source.delete("ada")
+    source.pop("ben", erase_on_delete=True)
+    source.say("ben", "three")
+    for _ in range(2):
+        assert "1 left out as deleted, 1 left out as erased" in source.import_()
+    assert (source.texts("ada"), source.texts("ben")) == ([], ["one", "three"])
+
+
+@pytest.mark.slow
+@only("google_adk")
+def test_state_that_0_15_imported_outlasts_the_erasure_of_its_neighbor(
+    source, release_0_15, statehouse, tmp_path
+):
+    backup = Adk(shutil.copy(source.file, tmp_path / "backup"))
+    source.say("ben", "two", {"user:phone": "555-0100"})
+    source.import_with(release_0_15)
+    statehouse.erase("google-adk/shop/ben", key="state/phone", timeout=0)
+    assert "Statehouse has a newer 'last'" in backup.import_(code=1)
+    source.say("ben", "three")
+    assert "1 left out as erased" in source.import_()
+    assert source.session("ben").state == {"user:last": "three"}
+
+
+@only("google_adk")
+def test_the_applications_state_outlasts_the_erasure_of_its_neighbor(source, statehouse):
+    source.import_()
+    names = source.names("ben") | {"session_id": "new"}
+    state = {"user:last": "mine", "user:phone": "555-0100"}
+    with_client(
+        lambda client: StatehouseSessionService(client).create_session(**names, state=state)
+    )
+    statehouse.erase("google-adk/shop/ben", key="state/phone", timeout=0)
+    source.say("ben", "two")
+    assert "Statehouse has a different 'last'" in source.import_("--force", code=1)
+    assert source.session("ben").state == {"user:last": "mine"}
+
+
+@only("openai_agents")
+def test_a_trace_knows_that_a_session_was_imported(source, statehouse):
+    answer = {"role": "assistant", "content": "Returns work without a receipt."}
+    source.in_source("ben", lambda old: old.add_items([answer]))
+    source.import_()
+    trace = provenance.trace(statehouse, answer["content"], thread="openai-agents/ben")
+    assert (trace.is_only_imported, trace.origins) == (True, ())

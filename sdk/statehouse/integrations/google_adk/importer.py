@@ -52,7 +52,9 @@ class SessionImporter:
         head, rows = await self.client.read(Get(agent_id, "session"), Scan(agent_id, ADK_STATE))
         changes = _differences(state, records.state_of(rows))
         if changes:
-            copy = await Copy.read(self.client, agent_id, records.ACTOR, (ADK_STATE,), head)
+            copy = await Copy.read(
+                self.client, agent_id, records.ACTOR, (ADK_STATE,), head, is_shared=True
+            )
             position, outcome = importer_tables.seconds(source.update_time), Counts()
             allowed = await self._allowed_changes(copy, changes, rows, position, outcome)
             await self._write_state(copy, allowed, position)

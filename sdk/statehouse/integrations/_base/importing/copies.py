@@ -15,6 +15,7 @@ from typing import Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 from statehouse.conversations.model import IMPORT_REASON
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.importing.commits import POSITION, begin_import
 from statehouse.integrations._base.importing.erasures import all_events, erasures_in, last_removal
 from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
@@ -56,6 +57,8 @@ class Copy:
         actor: str,
         prefixes: tuple[str, ...],
         since: StateResult,
+        *,
+        is_shared: bool = False,
     ) -> Self:
         """Read an agent's events.
 
@@ -65,10 +68,15 @@ class Copy:
             actor: The actor of the framework's commits, and of the import's.
             prefixes: Those of the keys that the importer writes.
             since: A result of the read that found the agent to differ from its source.
+            is_shared: Whether the framework writes this agent only together with another one.
         """
         copy = cls(client, actor, agent_id, since.served_at, await last_removal(client, agent_id))
         async for event in all_events(client, agent_id):
-            copy._note(event, prefixes)
+            is_import = event.metadata.reason == IMPORT_REASON
+            if is_shared and event.metadata.erased and not event.metadata.reason:
+                # An import of 0.15.0 has no marker, so erasing one of its keys took its reason.
+                is_import = await _wrote_one_agent(client, event.commit_ts)
+            copy._note(event, prefixes, is_import=is_import)
         return copy
 
     def was_erased(self, began_at: float) -> bool:
@@ -113,11 +121,11 @@ class Copy:
         """Read keys as this import has left them."""
         return await self._client.scan_prefix(self.agent_id, prefix, at=self.unchanged_since)
 
-    def _note(self, event: ReplayEvent, prefixes: tuple[str, ...]) -> None:
+    def _note(self, event: ReplayEvent, prefixes: tuple[str, ...], *, is_import: bool) -> None:
         keys = [each.key for each in event.operations if each.key.startswith(prefixes)]
         if event.commit_ts > self.removed_at:
             self.keys.update(keys)
-        if event.metadata.reason == IMPORT_REASON:
+        if is_import:
             self._note_import(event, keys)
         if erasures := erasures_in(event, prefixes):
             self.erasures += erasures
@@ -135,3 +143,10 @@ class Copy:
         latest_possible = event.committed_at.timestamp() if event.committed_at else math.inf
         self.imports[event.commit_ts] = latest_possible if self.position is None else self.position
         self.imported_at |= dict.fromkeys(keys, event.commit_ts)
+
+
+async def _wrote_one_agent(client: AsyncStatehouse, commit_ts: int) -> bool:
+    with suppress(TrimmedError):
+        async for event in client.replay("", commit_ts, commit_ts, preview_bytes=0):
+            return len({operation.agent_id for operation in event.operations}) == 1
+    return False
