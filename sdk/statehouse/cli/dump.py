@@ -34,6 +34,7 @@ from statehouse.cli.settings import (
     connection_options,
     creates_database,
     namespace_option,
+    partial_names_option,
     reason_option,
 )
 from statehouse.errors import ConflictError
@@ -69,6 +70,8 @@ _AGENTS_NAMED_MAX = 3
     help="Output format. Only json, the default, can be loaded again.",
 )
 @at_option("Export at this point")
+@click.option("--prefix", default="", help="Only keys with this prefix.")
+@partial_names_option
 @click.option("--history", is_flag=True, help="Export all events with proofs, for `verify --file`.")
 @connection_options
 @click.pass_obj
@@ -78,11 +81,16 @@ def dump(
     target: Path | None,
     file_format: str | None,
     at: Point | None,
+    *,
+    prefix: str,
+    partial_names: bool,
     history: bool,
 ) -> None:
     """Export the state or history of AGENT."""
     if history and file_format:
         raise click.UsageError("--history and --format are mutually exclusive")
+    if history and prefix:
+        raise click.UsageError("--history proves all events of AGENT, so it takes no --prefix")
     if target == Path("-"):
         target = None
     client = settings.client
@@ -101,10 +109,15 @@ def dump(
                 settings.require_agent(agent)
         output.note(f"{count} events of {agent} up to commit {head.commit_ts}")
         return
-    snapshot = client.snapshot(agent, at=at)
+    snapshot = _snapshot(settings, agent, at, prefix)
+    if not partial_names:
+        _check_whole_names(snapshot, prefix)
     if target and not snapshot.records:
         settings.require_agent(agent)
-    text = _text(snapshot) if file_format == "text" else dump_file.to_json(client, snapshot)
+    if file_format == "text":
+        text = _text(snapshot)
+    else:
+        text = dump_file.to_json(client, snapshot, is_partial=bool(prefix))
     with _open_output(target) as file:
         file.write(text + "\n")
     destination = f", in {target}" if target else ""
@@ -112,6 +125,21 @@ def dump(
         f"{counted(len(snapshot.records), 'key')} of {agent} "
         f"at commit {snapshot.commit_ts}{destination}"
     )
+
+
+def _snapshot(settings: Settings, agent: str, at: Point | None, prefix: str) -> Snapshot:
+    if not prefix:
+        return settings.client.snapshot(agent, at=at)
+    commit_ts = settings.client.as_of(at, agent).commit_ts or 0
+    records = settings.client.scan_prefix(agent, prefix, at=commit_ts)
+    return Snapshot(settings.namespace, agent, commit_ts, {row.key: row for row in records})
+
+
+def _check_whole_names(snapshot: Snapshot, prefix: str) -> None:
+    """Keep the keys of `user-10` out of a file that is meant for `user-1`."""
+    from statehouse._calls import partial_names  # Slow to import.
+
+    partial_names.check(snapshot.agent_id, prefix, snapshot.records)
 
 
 def _warning_of_other_agents(

@@ -25,7 +25,7 @@ import click
 
 from statehouse import Snapshot, StateResult
 from statehouse.cli import output
-from statehouse.errors import TrimmedError
+from statehouse.errors import ManagedKeyError, TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
 from statehouse.models import Ownership
 from statehouse.models.state import us_of_datetime, value_to_dict
@@ -74,23 +74,42 @@ class Dump:
 # -- Writing
 
 
-def to_json(client: Statehouse, snapshot: Snapshot) -> str:
+def to_json(client: Statehouse, snapshot: Snapshot, *, is_partial: bool = False) -> str:
     """Return the dump of a snapshot. Raises ManagedKeyError if it could not be loaded."""
-    agent, at = snapshot.agent_id, snapshot.commit_ts
-    ownerships = client.ownerships.list(agent, at=at)
-    for ownership in ownerships:
-        ownership.check("load", agent, snapshot.records)
-    prefixes = sorted({prefix for ownership in ownerships for prefix in ownership.history})
-    header = {
-        "ownerships": [ownership.to_dict() for ownership in ownerships],
-        **_attributes(client, snapshot),
-        "commits": list(_commits(client, snapshot, prefixes)) if prefixes else [],
-    }
+    at = snapshot.commit_ts
+    header = _header_of_part(client, snapshot) if is_partial else _header(client, snapshot)
     header = {name: part for name, part in header.items() if part not in ([], None)}
     document = {key: _record(row) | {"served_at": at} for key, row in snapshot.records.items()}
     for key, ttl in ttls_of(client, snapshot).items():
         document[key]["ttl_us"] = ttl // _MICROSECOND
     return output.json_text(({_HEADER: header} if header else {}) | document, indent=2)
+
+
+def _header(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
+    ownerships = client.ownerships.list(snapshot.agent_id, at=snapshot.commit_ts)
+    for ownership in ownerships:
+        ownership.check("load", snapshot.agent_id, snapshot.records)
+    prefixes = sorted({prefix for ownership in ownerships for prefix in ownership.history})
+    return {
+        "ownerships": [ownership.to_dict() for ownership in ownerships],
+        **_attributes(client, snapshot),
+        "commits": list(_commits(client, snapshot, prefixes)) if prefixes else [],
+    }
+
+
+def _header_of_part(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
+    """Leave out the attributes and earlier commits, which would tell of the agent's other keys."""
+    declared = client.ownerships.list(snapshot.agent_id, at=snapshot.commit_ts)
+    ownerships = [item for item in declared if any(map(item.covers, snapshot.records))]
+    for ownership in ownerships:
+        ownership.check("load", snapshot.agent_id, snapshot.records)
+        if ownership.history or "partial rollback" not in ownership.allows:
+            raise ManagedKeyError(
+                f"the prefix selects keys of the {ownership.name} of agent {snapshot.agent_id!r},"
+                " which can be loaded only as a whole; nothing was written. Omit --prefix, or"
+                " use --format text"
+            )
+    return {"ownerships": [ownership.to_dict() for ownership in ownerships]}
 
 
 def ttls_of(client: Statehouse, snapshot: Snapshot) -> dict[str, timedelta]:
