@@ -4,9 +4,9 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 `AsyncStatehouse`, await it.
 
 `read` returns a conversation with its messages and steps, and `find_threads` lists threads by their
-user, metadata, status and last activity. `written_by` and `impact` connect a thread with the
-memories that it wrote and read. To support another framework, implement a `Decoder`, and call
-`tag_thread` in the transactions that write its threads.
+user, metadata, status and last activity. `find_runs` summarizes their runs. `written_by` and
+`impact` connect a thread with the memories that it wrote and read. To support another framework,
+implement a `Decoder`, and call `tag_thread` in the transactions that write its threads.
 
 Stored data is untrusted. Nothing here imports a framework, or imports or calls anything that the
 data names. A value that cannot be decoded becomes a `Placeholder`.
@@ -20,6 +20,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import tag_thread
 from statehouse.conversations._settings.answer_tools import set_answer_tools
 from statehouse.conversations._threads.reading import decode_commits, list_paths, read
+from statehouse.conversations._threads.runs import RunSummary, ToolUse, find_runs
 from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.model import (
     AbandonedBranch,
@@ -62,15 +63,18 @@ __all__ = [
     "Message",
     "Placeholder",
     "ResumePoint",
+    "RunSummary",
     "SessionDecoder",
     "Source",
     "Step",
     "Thread",
     "TokenUsage",
     "ToolCall",
+    "ToolUse",
     "User",
     "chat_history",
     "decode_commits",
+    "find_runs",
     "find_threads",
     "impact",
     "is_framework_key",

@@ -49,6 +49,7 @@ def abridged_message(message: Message) -> Message:
         id=message.id,
         name=message.name,
         tool_calls=tuple(ToolCall(call.id, call.name) for call in message.tool_calls),
+        tool_call_id=message.tool_call_id,
         is_error=message.is_error,
         model=message.model,
         usage=message.usage,

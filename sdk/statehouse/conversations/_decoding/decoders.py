@@ -14,9 +14,17 @@ from typing import Any, Final
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
 from statehouse.conversations._decoding.abridging import abridged_step
+from statehouse.conversations._decoding.past_labels import labels_at_commits
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import LABELS, Labels, ThreadStatus
-from statehouse.conversations.model import Conversation, Interrupt, Message, Step, Thread
+from statehouse.conversations.model import (
+    Conversation,
+    ConversationRun,
+    Interrupt,
+    Message,
+    Step,
+    Thread,
+)
 from statehouse.models.events import Metadata, ReplayEvent
 
 _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
@@ -64,12 +72,14 @@ class Decoder(ABC):
         turns_overlap: Whether the steps of concurrent turns interleave, so that only their
             `run_id` tells them apart.
         records_approvals: Whether its steps show which tool calls were approved and ran.
+        marks_tool_errors: Whether a tool's result has succeeded unless it has `is_error`.
     """
 
     framework: str
     hides_bookkeeping: bool = True
     turns_overlap: bool = False
     records_approvals: bool = False
+    marks_tool_errors: bool = False
 
     @abstractmethod
     def owns(self, agent_id: str, key: str) -> bool:
@@ -267,6 +277,15 @@ class Decoder(ABC):
     async def labels(self, source: Source) -> Labels | None:
         """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""
         return None
+
+    async def run_labels(
+        self, source: Source, runs: Sequence[ConversationRun]
+    ) -> list[Labels | None]:
+        """Return the metadata and tags of each run, or None where they are unknown.
+
+        By default they are those that `tag_thread` had given the thread when the run ended.
+        """
+        return await labels_at_commits(source, [run.steps[-1].commit_ts for run in runs])
 
     async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
         """Return a thread's actual status, given the one in its attributes, which may be outdated.

@@ -47,12 +47,12 @@ class OutlineStep:
     @property
     def responses(self) -> list[Message]:
         """One message for each of its model calls whose usage is known."""
-        return [message for message in self._generated if message.usage]
+        return [message for message in self.generated if message.usage]
 
     @property
     def has_failure(self) -> bool:
         """Whether it raised, or a tool reported an error. A subagent's failure is not its own."""
-        return self._stopped_itself("failed") or any(item.is_error for item in self._generated)
+        return self._stopped_itself("failed") or any(item.is_error for item in self.generated)
 
     @property
     def asks(self) -> bool:
@@ -73,9 +73,9 @@ class OutlineStep:
     @property
     def may_hide_calls(self) -> bool:
         """Whether it may have made model calls that cannot be counted."""
-        if self.step.lacks_usage or any(map(_lacks_usage, self._generated)):
+        if self.step.lacks_usage or any(map(_lacks_usage, self.generated)):
             return True
-        if not self.subagents and any(item.name == _SUBAGENT_TOOL for item in self._generated):
+        if not self.subagents and any(item.name == _SUBAGENT_TOOL for item in self.generated):
             return True  # It has the result of a subagent whose steps were not stored.
         step = self.step
         is_only_checkpoint = step.resume is not None and step.resume.checkpoint_id == step.id
@@ -87,7 +87,8 @@ class OutlineStep:
         return has_tool_or_summary or bool(self.step.removed)
 
     @property
-    def _generated(self) -> list[Message]:
+    def generated(self) -> list[Message]:
+        """The messages that it created, as opposed to received."""
         return [] if self.step.name in (INPUT, EARLIER) else self.messages
 
     def _stopped_itself(self, status: str) -> bool:
@@ -193,16 +194,20 @@ class OutlineRun:
         times = (item.step.ended_at for item in with_subagents(self.steps))
         return max(filter(None, times), default=None)
 
+    @property
+    def resumes_from(self) -> datetime | None:
+        """The last time of the unfinished run that it resumes, if any."""
+        if self.previous and not self.has_input and self.previous.run.status == "pending":
+            return self.previous.ended_at
+        return None
+
     @cached_property
     def totals(self) -> Totals:
         """What it used."""
         steps = list(with_subagents(self.steps))
         responses = [message for item in steps for message in item.responses]
         started_at = min(filter(None, (item.step.started_at for item in steps)), default=None)
-        stopped_at = None
-        if self.previous and not self.has_input and self.previous.run.status == "pending":
-            stopped_at = self.previous.ended_at
-        totals = totals_of(self.steps, is_cut=self.is_cut, stopped_at=stopped_at)
+        totals = totals_of(self.steps, is_cut=self.is_cut, stopped_at=self.resumes_from)
         return replace(totals, cost=cost_of_messages(responses, started_at))
 
 

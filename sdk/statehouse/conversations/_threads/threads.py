@@ -168,17 +168,17 @@ def _checked_search(
     upper_bounds = []
     if until is not None:
         # Every agent's id sorts after "", so this excludes all threads of exactly that time.
-        sort_key = _checked_sort_key(until, argument="until")
+        sort_key = checked_sort_key(until, argument="until")
         upper_bounds.append(ListPosition(sort_key=sort_key, agent_id=""))
     if cursor:
         upper_bounds.append(_decode_cursor(cursor))
 
     return _ThreadSearch(
         client=client,
-        labels=_checked_labels(metadata or {}, tags=tags or ()),
+        labels=checked_labels(metadata or {}, tags=tags or ()),
         framework=framework,
         status=status,
-        sort_key_min=0 if since is None else _checked_sort_key(since, argument="since"),
+        sort_key_min=0 if since is None else checked_sort_key(since, argument="since"),
         before=min(upper_bounds, default=None),
         limit=limit,
     )
@@ -196,7 +196,7 @@ async def count_threads(client: AsyncStatehouse, /, *, limit: int, **filters: An
     bounds: dict[str, Any] = {}
     for argument, bound in (("since", "sort_key_from"), ("until", "sort_key_before")):
         if filters.get(argument) is not None:
-            bounds[bound] = _checked_sort_key(filters[argument], argument=argument)
+            bounds[bound] = checked_sort_key(filters[argument], argument=argument)
     count = client.tooling.count_agents(grouped(where), having=[FRAMEWORK], limit=limit, **bounds)
     return await count
 
@@ -208,7 +208,7 @@ async def _deciding_attributes(
     # A status in the attributes may be outdated.
     if filters.get("status") is not None:
         return None
-    labels = _checked_labels(filters.get("metadata") or {}, tags=filters.get("tags") or ())
+    labels = checked_labels(filters.get("metadata") or {}, tags=filters.get("tags") or ())
     conditions = labels.indexed_pairs()
     if conditions != labels.pairs() or len(conditions) > CONDITIONS_MAX:
         return None
@@ -481,7 +481,7 @@ async def stored_labels(source: Source, attributes: dict[str, list[str]]) -> Lab
     return merged_labels(attributes, rows)
 
 
-def _checked_labels(metadata: Mapping[str, Any], *, tags: Iterable[str]) -> Labels:
+def checked_labels(metadata: Mapping[str, Any], *, tags: Iterable[str]) -> Labels:
     """Return the labels that the caller asked for. Raises InvalidRequestError for a bad one.
 
     `Labels.of` would leave it out, and the filter would then select more threads than intended.
@@ -503,7 +503,8 @@ def _check_condition(name: object, value: object) -> None:
         )
 
 
-def _checked_sort_key(time: datetime, *, argument: str) -> int:
+def checked_sort_key(time: datetime, *, argument: str) -> int:
+    """Return the sort key of a time. Raises InvalidRequestError unless it is timezone-aware."""
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise InvalidRequestError(f"{argument} must be a timezone-aware datetime, got {time!r}")
     return sort_key_of(time)

@@ -58,6 +58,7 @@ class ClaudeDecoder(SessionDecoder):
     """Decodes a session of `StatehouseSessionStore`. A path is a subagent's subpath."""
 
     framework = "claude-agent-sdk"
+    marks_tool_errors = True
 
     def owns(self, agent_id: str, key: str) -> bool:
         is_session_key = key == "summary" or key.startswith(("entry/", "uuid/", _SUBPATH_PREFIX))

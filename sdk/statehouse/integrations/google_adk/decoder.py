@@ -16,6 +16,7 @@ from statehouse.conversations._decoding.sessions import (
     read_value,
 )
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.billing import gemini_billing
 from statehouse.conversations._formats.content import (
     as_dict,
@@ -31,6 +32,7 @@ from statehouse.conversations._formats.images import MARKER, image_url, images_o
 from statehouse.conversations.credentials import with_redacted_field
 from statehouse.conversations.model import (
     Conversation,
+    ConversationRun,
     Interrupt,
     Message,
     Placeholder,
@@ -50,6 +52,7 @@ class GoogleAdkDecoder(SessionDecoder):
     """Decodes a session of `StatehouseSessionService`."""
 
     framework = "google-adk"
+    marks_tool_errors = True
     hides_bookkeeping = False  # A commit without steps can change the state.
 
     def owns(self, agent_id: str, key: str) -> bool:
@@ -64,6 +67,18 @@ class GoogleAdkDecoder(SessionDecoder):
 
     async def thread_id(self, source: Source) -> str:
         return await last_name(source)
+
+    async def run_labels(
+        self, source: Source, runs: Sequence[ConversationRun]
+    ) -> list[Labels | None]:
+        """Read each run's `custom_metadata`. The thread also keeps the names of earlier runs."""
+        labels: list[Labels | None] = []
+        for row in await source.get([source.key(run.steps[0].id) for run in runs]):
+            event = None if isinstance(row, Placeholder) else read_value(row)
+            is_readable = isinstance(event, dict)
+            metadata = as_dict(as_dict(event).get("custom_metadata"))
+            labels.append(Labels.of([metadata]) if is_readable else None)
+        return labels
 
     def items_prefix(self, path: str) -> str:
         return "event/"

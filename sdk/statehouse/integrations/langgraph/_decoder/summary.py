@@ -10,7 +10,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels, ThreadStatus
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
-from statehouse.conversations.model import Placeholder
+from statehouse.conversations.model import ConversationRun, Placeholder, Step
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
 from statehouse.integrations.langgraph._decoder.steps import has_work
 from statehouse.integrations.langgraph._format.labels import thread_metadata
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 _THREADS_PER_REQUEST: Final = 500
 _RECENT_CHECKPOINTS: Final = 8
+_STEP_METADATA: Final = ("source", "step")
+"""LangGraph's own entries, which describe one checkpoint and not its run."""
 
 
 async def thread_id(source: Source) -> str:
@@ -78,6 +80,48 @@ async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]])
                 await _labelled_metadata(source, graph.ns, checkpoint_of(checkpoint_id, row))
             )
     return Labels.of(metadata)
+
+
+async def run_labels(source: Source, runs: Sequence[ConversationRun]) -> list[Labels | None]:
+    """Return the metadata and tags of each run, which only its checkpoints have.
+
+    A run that resumes a task and stops again has written none, so its labels are unknown.
+    """
+    points = [_step_with_own_checkpoint(run).resume for run in runs]
+    ids = list(dict.fromkeys(point.checkpoint_id for point in points if point))
+    found = await GraphReader(source, "").checkpoints([(name, source.commit_ts) for name in ids])
+    checkpoints = dict(zip(ids, found, strict=True))
+    labels: list[Labels | None] = []
+    for run, point in zip(runs, points, strict=True):
+        checkpoint = checkpoints[point.checkpoint_id] if point else None
+        if checkpoint is None or not _has_labels_of(run, checkpoint):
+            labels.append(None)
+            continue
+        metadata = await _labelled_metadata(source, "", checkpoint)
+        own = {name: value for name, value in metadata.items() if name not in _STEP_METADATA}
+        labels.append(Labels.of([own], checkpoint.tags))
+    return labels
+
+
+def _step_with_own_checkpoint(run: ConversationRun) -> Step:
+    """Return the step whose `resume` is a checkpoint that the run wrote, if it wrote any.
+
+    A task that completed beside one that stopped is applied by a checkpoint of the next run.
+    """
+    first = run.steps[0]
+    if first.has_input or first.is_checkpoint:
+        return first
+    stopped = [step for step in run.steps if step.status != "completed"]
+    return (stopped or run.steps)[-1]
+
+
+def _has_labels_of(run: ConversationRun, checkpoint: Checkpoint) -> bool:
+    if checkpoint.loss or checkpoint.metadata_loss:
+        return False
+    if run.steps[0].has_input:
+        return True
+    created_at, started_at = checkpoint.created_at, run.started_at
+    return created_at is not None and started_at is not None and created_at >= started_at
 
 
 async def _labelled_metadata(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from statehouse.conversations.model import (
     THREAD_DELETED,
     AbandonedBranch,
     Conversation,
+    ConversationRun,
     Interrupt,
     Message,
     Placeholder,
@@ -86,6 +87,7 @@ class LangGraphDecoder(Decoder):
 
     framework = "langgraph"
     records_approvals = True
+    marks_tool_errors = True
 
     def owns(self, agent_id: str, key: str) -> bool:
         """Return whether a key belongs to this integration."""
@@ -149,6 +151,12 @@ class LangGraphDecoder(Decoder):
     async def labels(self, source: Source) -> Labels:
         """Return the metadata and tags of all checkpoints."""
         return await summary.labels(source)
+
+    async def run_labels(
+        self, source: Source, runs: Sequence[ConversationRun]
+    ) -> list[Labels | None]:
+        """Return the metadata and tags of a checkpoint that each run wrote."""
+        return await summary.run_labels(source, runs)
 
     async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
         """Read the status from the tasks: the attribute stays until the next checkpoint."""
