@@ -23,6 +23,7 @@ from statehouse._sync.group import Group
 from statehouse._sync.transaction import Transaction
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import requests
+from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import AttributeHistory, Attributes, SortKey
 from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import (
@@ -69,8 +70,32 @@ class Tooling(Group):
         request = self._scope.request(state.GetManyRequest, options, with_ttl=True, **fields)
         return self._session.run(reads.get_ttls, request)
 
+    def find_expired(self, agent_id: str, keys: Iterable[str], *, at: int) -> set[str]:
+        """Find the earlier values that must not be restored, because their time is over.
+
+        Args:
+            agent_id: The agent.
+            keys: The keys.
+            at: The commit_ts at which they had those values.
+
+        Returns:
+            The keys whose value has expired by now, or was replaced more than its TTL ago.
+
+        Raises:
+            TrimmedError: Retention has removed the data.
+        """
+        self._scope.check_unpinned()
+        agent = self._scope.namespace, agent_id
+        return (self._session.run(reads.lifetimes, *agent, at, list(keys))).expired
+
     def plan_rollback(
-        self, agent_id: str, at: At, *, prefix: str = "", as_of: int | None = None
+        self,
+        agent_id: str,
+        at: At,
+        *,
+        prefix: str = "",
+        as_of: int | None = None,
+        partial_names: bool = False,
     ) -> RollbackPlan:
         """Find what `rollback` would write, without writing it.
 
@@ -79,6 +104,7 @@ class Tooling(Group):
             at: The commit_ts, timezone-aware datetime or label to return to.
             prefix: Only keys with this prefix.
             as_of: The commit_ts of the state to undo. Defaults to now.
+            partial_names: Let `prefix` end within a name, so that `user-1` also matches `user-10`.
 
         Returns:
             The plan, for `apply_rollback`.
@@ -88,8 +114,10 @@ class Tooling(Group):
             TrimmedError: Retention has removed the data.
         """
         self._scope.check_unpinned()
+        if not isinstance(partial_names, bool):
+            raise InvalidRequestError(f"partial_names must be True or False, got {partial_names!r}")
         agent = self._scope.namespace, agent_id
-        return self._session.run(undo.plan_rollback, agent, at, as_of, prefix, False)
+        return self._session.run(undo.plan_rollback, agent, at, as_of, prefix, partial_names)
 
     def apply_rollback(self, plan: RollbackPlan, **metadata: Unpack[MetadataFields]) -> int | None:
         """Write exactly the keys of a plan. Later writes to other keys stay.
@@ -105,6 +133,7 @@ class Tooling(Group):
             ConflictError: One of its keys was written after `plan.as_of`. If an integration allows
                 only a whole rollback, as of a thread, any key counts. Nothing was written.
             ManagedKeyError: It would corrupt an integration's data.
+            TooLargeError: The changes do not fit in one commit. Nothing was written.
             OutcomeUnknownError: It may have committed. Repeating it is safe.
         """
         scope = self._scope

@@ -5,12 +5,12 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 you pass.
 """
 
+from statehouse.provenance._repair.committing import RepairResult
 from statehouse.provenance._repair.remaining import Remaining, RemainingThread, find_remaining
 from statehouse.provenance._repair.repair import (
     Change,
     DistinctChange,
     RepairPlan,
-    RepairResult,
     apply_repair,
     plan_repair,
     revert_repair,

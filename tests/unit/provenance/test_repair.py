@@ -17,7 +17,7 @@ from statehouse.provenance import (
     store_verdicts,
     trace,
 )
-from statehouse.provenance._repair.repair import _RepairRun
+from statehouse.provenance._repair.committing import RepairRun
 
 from statehouse import ConflictError, InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse import _memories as memories
@@ -125,14 +125,14 @@ def test_a_revert_leaves_out_a_deleted_memory_that_is_erased_meanwhile(poisoned,
     before = app.get("notes/ada")
     plan = plan_of(app, actions={"notes/ada": "delete", "notes/eve": "delete"})
     result = apply_repair(app.client, plan, reason="test")
-    commit_batch = _RepairRun._commit_batch
+    commit_batch = RepairRun._commit_batch
 
     async def erase_and_commit(run, client, batch):
         agent_id, key = memory_address("notes/eve")
         await client.erase(agent_id, key=key, timeout=0)
         return await commit_batch(run, client, batch)
 
-    monkeypatch.setattr(_RepairRun, "_commit_batch", erase_and_commit)
+    monkeypatch.setattr(RepairRun, "_commit_batch", erase_and_commit)
     reverted = revert_repair(app.client, result.id, reason="test")
     assert (reverted.changed, reverted.conflicts) == (("faq/limit", "notes/ada"), ("notes/eve",))
     assert (app.get("notes/ada"), app.get("notes/eve")) == (before, None)

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from statehouse import InvalidRequestError, NotFoundError
 from statehouse._bridge import set_label_if_version
-from statehouse._memories import plan_write
+from statehouse._memories import operator_extra, plan_write
 from statehouse._shared import markers
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form
@@ -99,7 +99,9 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     # Otherwise a value that was meant to expire would stay forever.
     at = shown.commit_ts if context.number("from") else shown.served_at
     ttls = await context.client.tooling.get_ttls(agent_id, [key], at=at) if shown.exists else {}
-    extra = markers.kept_entries({CORRECTION: "true"}) if shown.version else None
+    extra = (
+        markers.kept_entries({CORRECTION: "true"}) if shown.version else operator_extra(agent_id)
+    )
     attached = Attached(value, attachment)
     with forms.conflict_reported_as(_KEY_CHANGED):
         async with context.client.begin_transaction(**options, extra=extra) as tx:
@@ -110,8 +112,9 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
     agent_id, key = context.text("id"), context.text("key")
     await context.client.ownerships.check(agent_id, [key])
+    extra = operator_extra(agent_id)
     with forms.conflict_reported_as(_KEY_CHANGED):
-        async with context.client.begin_transaction(**options) as tx:
+        async with context.client.begin_transaction(**options, extra=extra) as tx:
             tx.delete(agent_id, key, **_conditions(form))
     return await forms.redirect(context, tx.commit_ts, context.link("key", id=agent_id, key=key))
 
@@ -157,7 +160,7 @@ async def _value_to_replace(context: RequestContext, draft: Draft) -> Variables:
 async def _revert(context: RequestContext, _: Form, options: dict[str, Any]) -> Response:
     agent_id = context.text("id")
     at = rollback.required_commit_ts(context)
-    commit_ts = await context.client.revert(agent_id, at, **options)
+    commit_ts = await context.client.revert(agent_id, at, **options, extra=operator_extra(agent_id))
     return await forms.redirect(context, commit_ts, context.link("agent", id=agent_id))
 
 

@@ -6,6 +6,7 @@ from typing import Any
 from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError
+from statehouse._memories import operator_extra
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
@@ -63,8 +64,9 @@ async def apply(context: RequestContext, form: Form, options: dict[str, Any]) ->
     if left_out := set(_left_out(form)):
         await client.ownerships.check(agent_id, sorted(left_out))
         plan = replace(plan, changes=tuple(row for row in plan.changes if row.key not in left_out))
+    extra = operator_extra(agent_id)
     try:
-        commit_ts = await client.tooling.apply_rollback(plan, **options)
+        commit_ts = await client.tooling.apply_rollback(plan, **options, extra=extra)
     except ConflictError as error:
         message = "this has changed since the preview, so nothing was written; check this one"
         raise ConflictError(message, error.conflicts) from None

@@ -9,30 +9,38 @@ shows what it has done. That is all that is needed to resume it after an error, 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 from uuid import uuid4
 
 from statehouse import _memories as memories
-from statehouse._shared import markers
-from statehouse._values import codec
-from statehouse.conversations._attribution.attribution import CORRECTION, Key
+from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
-    ConflictError,
     InvalidRequestError,
     NotFoundError,
     PermissionDeniedError,
     TrimmedError,
 )
-from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
 from statehouse.models.history import KeyVersion
 from statehouse.models.state import Model, StateResult, as_json, value_to_dict
 from statehouse.provenance._history.versions import address_of
+from statehouse.provenance._repair.committing import (
+    ID_PREFIX,
+    REVERT_SUFFIX,
+    PlannedWrite,
+    RepairResult,
+    RepairRun,
+    WrittenVersion,
+    check_reason,
+    last_write_of,
+    name_of,
+    writes_of_run,
+)
 from statehouse.provenance._repair.rewriting import Rewriter, SentenceChange, TextChange
 from statehouse.provenance._verdicts.matching import Matcher, Verdicts, holds_labels
 from statehouse.provenance._verdicts.store import write_verdicts
@@ -44,9 +52,6 @@ if TYPE_CHECKING:
 
 Action = Literal["replace", "drop", "restore", "delete", "skip"]
 Group = Literal["copy", "guessed", "uncertain", "unlinked", "origin"]
-
-_ID_PREFIX: Final = "repair-"
-_REVERT_SUFFIX: Final = "-revert"
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,23 +273,6 @@ class RepairPlan(Model):
         return replace(self, changes=tuple(changes))
 
 
-@dataclass(frozen=True, slots=True)
-class RepairResult(Model):
-    """What a repair, or its revert, did.
-
-    Attributes:
-        id: The `run_id` of its commits. Pass it to `revert_repair`.
-        changed: The memories that it changed, including in earlier attempts.
-        conflicts: The memories that it left alone, because someone else had changed them.
-        commits: The commit_ts of its commits.
-    """
-
-    id: str
-    changed: tuple[str, ...]
-    conflicts: tuple[str, ...]
-    commits: tuple[int, ...]
-
-
 @for_both_clients
 async def plan_repair(
     client: AsyncStatehouse,
@@ -408,10 +396,10 @@ async def apply_repair(
     Raises:
         InvalidRequestError: The reason is blank, or the plan was reverted. Nothing was written.
     """
-    _check_reason(reason)
+    check_reason(reason)
     for namespace in {change.namespace for change in plan.changes}:
         scoped = client.with_options(namespace=namespace)
-        if await _writes_of_run(scoped, plan.id + _REVERT_SUFFIX):
+        if await writes_of_run(scoped, plan.id + REVERT_SUFFIX):
             raise InvalidRequestError("this repair was reverted; plan again. Nothing was written")
 
     chosen_names = []
@@ -423,7 +411,7 @@ async def apply_repair(
         is_approved = previewed is None or previewed.get(change.name) == change.version
         if is_approved:
             repair = change._repairs[change.action]  # noqa: SLF001
-            writes.append(_PlannedWrite(change.namespace, repair))
+            writes.append(PlannedWrite(change.namespace, repair))
     confirmed = plan.verdicts if previewed is None else {}
     verdicts = Verdicts(
         by_person={**confirmed, **dict.fromkeys(plan._right_ids, False)},  # noqa: SLF001
@@ -432,7 +420,7 @@ async def apply_repair(
     # Without these verdicts, a later trace merely asks about their sentences.
     with suppress(PermissionDeniedError):
         await write_verdicts(client, plan._matcher.splitter, verdicts, actor=actor)  # noqa: SLF001
-    run = _RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
+    run = RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
     return await run.commit(writes, chosen_names)
 
 
@@ -446,34 +434,36 @@ async def revert_repair(
 
     Args:
         client: A client for the namespace of the memories.
-        repair_id: The `id` of the repair.
+        repair_id: The `id` of the repair, or the one that the revert of a period printed.
         reason: Stored permanently with each commit.
         actor: Who makes the change.
 
     Returns:
-        What was changed. A memory whose earlier value was erased or trimmed is a conflict.
+        What was changed. A memory whose earlier value was erased or trimmed, or has expired, is a
+        conflict.
 
     Raises:
         InvalidRequestError: The reason is blank. Nothing was written.
         NotFoundError: There is no such repair.
     """
-    _check_reason(reason)
-    written: dict[Key, _WrittenVersion] = {}
-    if repair_id.startswith(_ID_PREFIX):
-        written = await _writes_of_run(client, repair_id)
+    check_reason(reason)
+    written: dict[Key, WrittenVersion] = {}
+    if repair_id.startswith(ID_PREFIX):
+        written = await writes_of_run(client, repair_id)
     if not written:
         raise NotFoundError(f"no memory was changed by a repair {repair_id!r}; nothing was written")
 
     writes = []
     for address, repaired in written.items():
         current = await _read_current(client, address)
-        if not await _was_last_written_by(client, address, current, repaired.commit_ts):
+        last = await last_write_of(client, address, current)
+        if last is None or last.erased or last.commit_ts != repaired.commit_ts:
             continue
-        repair = await _plan_restore(client, address, current, version=repaired.version - 1)
+        repair = await _plan_undo(client, address, current, repaired)
         if repair is not None:
-            writes.append(_PlannedWrite(address.namespace, repair))
-    run = _RepairRun(client, id=repair_id + _REVERT_SUFFIX, reason=reason, actor=actor)
-    return await run.commit(writes, [_name_of(address) for address in written])
+            writes.append(PlannedWrite(address.namespace, repair))
+    run = RepairRun(client, id=repair_id + REVERT_SUFFIX, reason=reason, actor=actor)
+    return await run.commit(writes, [name_of(address) for address in written])
 
 
 # -- Planning
@@ -526,7 +516,7 @@ async def _plan_copies(
         group = _group_of(current, copies, arrival, matcher)
         # Even without `with_guesses`, the caller may choose an action for a guessed memory.
         has_guesses = group == "guessed" or (group == "copy" and with_guesses)
-        own_edits = edits.get(_name_of(address), {})
+        own_edits = edits.get(name_of(address), {})
         texts = rewriter.for_memory({}, with_guesses=has_guesses).changes_in(current.value)
         sentences = [sentence for text in texts for sentence in text.sentences]
         _check_edits(address, own_edits, {row.id for row in texts} | {row.id for row in sentences})
@@ -553,7 +543,7 @@ async def _plan_copies(
 def _check_edits(address: Key, edits: Mapping[str, str], text_ids: set[str]) -> None:
     if not text_ids.issuperset(edits):
         raise InvalidRequestError(
-            f"an edited text is not, or no longer, a wrong one of {_name_of(address)}; plan"
+            f"an edited text is not, or no longer, a wrong one of {name_of(address)}; plan"
             " again without it. Nothing was written"
         )
 
@@ -724,7 +714,7 @@ async def _plan_change(
     options = {action: repair.value for action, repair in repairs.items()}
     options["skip"] = current.value
     return Change(
-        name=_name_of(address),
+        name=name_of(address),
         namespace=address.namespace,
         agent_id=address.agent_id,
         key=address.key,
@@ -739,6 +729,23 @@ async def _plan_change(
     )
 
 
+async def _plan_undo(
+    client: AsyncStatehouse, address: Key, current: StateResult, repaired: WrittenVersion
+) -> memories.Repair | None:
+    """Return the write that undoes a repair's version, or None if the one before it is gone."""
+    agent_id, key, at = address.agent_id, address.key, repaired.commit_ts - 1
+    try:
+        before = await client.get_state(agent_id, key, at=at, preview_bytes=0, stale=False)
+        if await client.tooling.find_expired(agent_id, [key], at=at):
+            return None
+    except TrimmedError:
+        return None
+    was_deleted = not (before.exists or before.erased or before.trimmed)
+    if was_deleted:
+        return memories.Repair(agent_id, current, value=ABSENT, source=current)
+    return await _plan_restore(client, address, current, version=repaired.version - 1)
+
+
 async def _plan_restore(
     client: AsyncStatehouse, address: Key, current: StateResult, *, version: int
 ) -> memories.Repair | None:
@@ -750,165 +757,6 @@ async def _plan_restore(
         return None
     # The write's condition must be the version that was examined here, not one read later.
     return replace(repair, current=current)
-
-
-# -- Committing
-
-
-class _PlannedWrite(NamedTuple):
-    namespace: str
-    repair: memories.Repair
-
-    @property
-    def address(self) -> Key:
-        return Key(self.namespace, self.repair.agent_id, self.repair.current.key)
-
-
-class _WrittenVersion(NamedTuple):
-    version: int
-    commit_ts: int
-
-
-@dataclass(frozen=True, slots=True)
-class _RepairRun:
-    """Commits the writes of a repair, or of its revert, under one `run_id`."""
-
-    client: AsyncStatehouse
-    id: str
-    reason: str
-    actor: str
-    progress: StageProgress | None = None
-
-    async def commit(self, writes: Sequence[_PlannedWrite], names: Iterable[str]) -> RepairResult:
-        """Commit the writes that no earlier attempt has made.
-
-        Args:
-            writes: The writes.
-            names: The memories that should change. Those that do not are reported as conflicts.
-        """
-        namespaces = {self.client.namespace}
-        for write in writes:
-            namespaces.add(write.namespace)
-
-        done: dict[Key, _WrittenVersion] = {}
-        for namespace in sorted(namespaces):
-            client = self.client.with_options(namespace=namespace)
-            done.update(await _writes_of_run(client, self.id))
-            pending = []
-            for write in writes:
-                if write.namespace == namespace and write.address not in done:
-                    pending.append(write)
-            for batch in batches(pending, _size_bytes):
-                done.update(await self._commit_batch(client, batch))
-                if self.progress is not None:
-                    self.progress("repairing memories", len(done), len(writes))
-
-        changed = {_name_of(address) for address in done}
-        commits = {written.commit_ts for written in done.values()}
-        return RepairResult(
-            id=self.id,
-            changed=tuple(sorted(changed)),
-            conflicts=tuple(sorted(set(names) - changed)),
-            commits=tuple(sorted(commits)),
-        )
-
-    async def _commit_batch(
-        self, client: AsyncStatehouse, batch: list[_PlannedWrite]
-    ) -> dict[Key, _WrittenVersion]:
-        """Commit a batch without the memories that have changed, and return what was written.
-
-        On a busy bot, some memory changes all the time, so all or nothing might never succeed.
-        """
-        rechecks = 0
-        while batch:
-            tx = client.begin_transaction(
-                actor=self.actor,
-                reason=self.reason,
-                run_id=self.id,
-                extra=markers.kept_entries({CORRECTION: "true"}),
-            )
-            for write in batch:
-                memories.buffer(tx, write.repair)
-            try:
-                commit_ts = await tx.commit()
-            except ConflictError as error:
-                unchanged = _without_conflicts(batch, error)
-                erased_agents = {
-                    conflict.agent_id for conflict in error.conflicts if conflict.is_erasure
-                }
-                if erased_agents and rechecks < memories.RECHECKS_MAX:
-                    unchanged = await _without_erased(client, unchanged, erased_agents)
-                    rechecks += 1
-                elif len(unchanged) == len(batch):
-                    raise  # The conflict is about something else, and would only happen again.
-                batch = unchanged
-                continue
-
-            written = {}
-            for write in batch:
-                version = write.repair.current.version + 1
-                written[write.address] = _WrittenVersion(version=version, commit_ts=commit_ts)
-            return written
-        return {}
-
-
-def _without_conflicts(batch: list[_PlannedWrite], error: ConflictError) -> list[_PlannedWrite]:
-    conflicting = {(conflict.agent_id, conflict.key) for conflict in error.conflicts}
-    unchanged = []
-    for write in batch:
-        if (write.address.agent_id, write.address.key) not in conflicting:
-            unchanged.append(write)
-    return unchanged
-
-
-async def _without_erased(
-    client: AsyncStatehouse, batch: list[_PlannedWrite], erased_agents: set[str]
-) -> list[_PlannedWrite]:
-    """Leave out the restores whose values were erased in these agents, and renew the others."""
-    kept = []
-    for write in batch:
-        if not (write.repair.undeletes and write.repair.agent_id in erased_agents):
-            kept.append(write)
-        elif (repair := await memories.recheck(client, write.repair)) is not None:
-            kept.append(write._replace(repair=repair))
-    return kept
-
-
-def _size_bytes(write: _PlannedWrite) -> int:
-    """Return an estimate of how much a write adds to its commit."""
-    value_bytes = 0
-    if write.repair.value is not ABSENT:
-        value_bytes = codec.encode(write.repair.stored).size_bytes
-    # The names are sent twice, with the write and its condition. Count them thrice to be safe.
-    name_bytes = len((write.address.agent_id + write.address.key).encode())
-    return value_bytes + 3 * name_bytes
-
-
-async def _writes_of_run(client: AsyncStatehouse, run_id: str) -> dict[Key, _WrittenVersion]:
-    """Return the version of each memory that a repair or a revert has written so far."""
-    try:
-        return await _replay_writes(client, run_id, agent_id="")
-    except PermissionDeniedError:
-        # The caller may have access only to the store, and must then ask for each of its agents.
-        written = {}
-        for agent_id in await client.list_agents(prefix=layout.AGENTS):
-            written.update(await _replay_writes(client, run_id, agent_id=agent_id))
-        return written
-
-
-async def _replay_writes(
-    client: AsyncStatehouse, run_id: str, *, agent_id: str
-) -> dict[Key, _WrittenVersion]:
-    """Return a run's corrections in one agent, or in the whole namespace if `agent_id` is empty."""
-    written = {}
-    async for event in client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False):
-        if CORRECTION not in event.metadata.extra:
-            continue
-        for operation in event.operations:
-            if layout.is_memory(operation.agent_id, operation.key):
-                address = Key(client.namespace, operation.agent_id, operation.key)
-                written[address] = _WrittenVersion(operation.version, event.commit_ts)
-    return written
 
 
 # -- Reading a memory
@@ -931,28 +779,5 @@ def _versions_back_from(
     )
 
 
-async def _was_last_written_by(
-    client: AsyncStatehouse, address: Key, current: StateResult, commit_ts: int
-) -> bool:
-    """Return whether a memory still has the value that the given commit wrote."""
-    async with aclosing(_versions_back_from(client, address, current)) as versions:
-        async for version in versions:
-            # The store embeds a replaced value later. That adds a version, but is no change.
-            if not version.attached:
-                return version.commit_ts == commit_ts and not version.erased
-    return False
-
-
-def _name_of(address: Key) -> str:
-    return layout.memory_name(address.agent_id, address.key)
-
-
 def _new_id() -> str:
-    return _ID_PREFIX + uuid4().hex[:16]
-
-
-def _check_reason(reason: str) -> None:
-    if not isinstance(reason, str) or not reason.strip():
-        raise InvalidRequestError(
-            "give a reason; it is recorded with the commit. Nothing was written"
-        )
+    return ID_PREFIX + uuid4().hex[:16]
