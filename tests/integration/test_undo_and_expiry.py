@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from statehouse._calls import undo
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.helpers.commits import assert_nothing_written
@@ -106,3 +107,28 @@ def test_a_fork_is_a_snapshot_but_what_is_restored_in_it_expires(client, agent_i
     client.revert(fork, tx.commit_ts)
     assert client.list_keys(fork) == ["session"]
     assert client.tooling.get_ttls(fork, ["session"]) == {"session": HOUR}
+
+
+@pytest.mark.parametrize("commits_replayed", [1000, 1])
+def test_a_rollback_restores_the_ttl_of_an_equal_value(
+    client, agent_id, monkeypatch, commits_replayed
+):
+    monkeypatch.setattr(undo, "_REPLAYED_COMMITS_MAX", commits_replayed)
+    before = {"lost": HOUR, "longer": HOUR, "gained": None, "same": HOUR, "never": None}
+    after = {"lost": None, "longer": 2 * HOUR, "gained": HOUR, "same": HOUR, "never": None}
+    good = max(client.put(agent_id, key, "equal", ttl=ttl) for key, ttl in before.items())
+    for key, ttl in after.items():
+        client.put(agent_id, key, "equal", ttl=ttl)
+    assert client.tooling.plan_rollback(agent_id, good).keys == ["gained", "longer", "lost"]
+    assert client.tooling.plan_rollback(agent_id, good, prefix="lost").keys == ["lost"]
+    client.rollback(agent_id, good)
+    assert client.tooling.get_ttls(agent_id, before) == {"lost": HOUR, "longer": HOUR, "same": HOUR}
+    assert client.rollback(agent_id, good) is None
+
+
+def test_a_rollback_deletes_an_equal_value_that_should_have_expired(client, agent_id):
+    good = client.put(agent_id, "code", "493817", ttl=1)
+    client.put(agent_id, "code", "493817")
+    let_a_ttl_pass(client, agent_id)
+    client.rollback(agent_id, good)
+    assert client.get(agent_id, "code") is None

@@ -446,6 +446,8 @@ class Steps:
             for key in earlier | now
             if earlier.get(key) != now.get(key)
             or model.attachment(agent, key, at) != model.attachment(agent, key)
+            or bool(model.version_with_ttl(agent, key, at))
+            != bool(model.version_with_ttl(agent, key, model.commit_ts))
         ]
         expected = {key: restorable.get(key) for key in different if key in restorable | now}
         required = [
