@@ -131,7 +131,7 @@ def test_an_edit_in_place_is_stored_and_so_is_its_undoing(client, serde, options
 
 
 def test_a_cached_turn_reads_nothing_to_compare(client, serde, monkeypatch):
-    monkeypatch.delattr(untouched, "read_originals")
+    monkeypatch.delattr(untouched, "load_channel")
     saver = StatehouseSaver(client, serde=serde)
     store(saver)
     ask(app(saver, lambda order: setattr(order, "item", "cup")))

@@ -144,13 +144,13 @@ async def test_a_conflicting_checkpoint_is_retried_with_its_results(client, save
 
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 async def test_results_are_stored_if_their_checkpoint_is_not(saver, parent, monkeypatch, error):
-    async def failing_put(write):
-        _, results = write.begin()
+    async def failing_commit(_client, _plan, begin, *_):
+        _, results = begin()
         assert results
         await asyncio.sleep(0)
         raise error
 
-    monkeypatch.setattr(writer, "put", failing_put)
+    monkeypatch.setattr(writer, "commit", failing_commit)
     calls = put_writes(saver, parent), put(saver, parent)
     writes_result, failure = await asyncio.gather(*calls, return_exceptions=True)
     assert writes_result is None
@@ -168,7 +168,7 @@ async def test_the_owner_of_a_thread_does_not_commit_the_results_of_others(saver
 
 async def test_waiting_results_are_sent_when_a_subgraph_starts(saver, parent, monkeypatch):
     """The conversation view assigns a subgraph's commits to its calls by their order."""
-    monkeypatch.setattr(writer, "put", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(writer, "commit", lambda *_: asyncio.Event().wait())
     blocked_put = asyncio.create_task(put(saver, parent))
     result = asyncio.create_task(put_writes(saver, parent))
     await asyncio.sleep(0)

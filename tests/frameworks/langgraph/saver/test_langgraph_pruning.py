@@ -16,7 +16,7 @@ from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import LostValueError
 from statehouse.forgetting import _expiry
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import current, reader
+from statehouse.integrations.langgraph._saver import base, current, reader
 from statehouse_server.core.limits import ERASURE_ROWS_MAX
 
 from statehouse import AsyncStatehouse, conversations
@@ -91,14 +91,15 @@ def test_a_prune_may_end_between_the_reads_of_a_record_and_its_chunks(
 
 def store_a_copy_that_does_not_fit(thread):
     """Run a turn that stores the seed as it was cut before a prune, as 0.9.0 could."""
-    old_chunks, seeds_of = thread.chunks(), current.seeds_of
+    old_chunks, read_seeds = thread.chunks(), base._read_seeds
     old_erasing_prune(thread.client, thread.name)
     assert len(thread.chunks()) < len(old_chunks)
 
     async def with_old_chunks(*arguments):
-        return replace(await seeds_of(*arguments), restored={"messages"}, chunks=old_chunks)
+        seeds = await read_seeds(*arguments) or current.Seeds()
+        return replace(seeds, restored={"messages"}, chunks=old_chunks)
 
-    with patch.object(current, "seeds_of", with_old_chunks):
+    with patch.object(base, "_read_seeds", with_old_chunks):
         thread.turn()
     thread.saver = StatehouseSaver(thread.client)
 

@@ -162,7 +162,7 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
         total = len(list(official.list(None)))
-    put, calls = writer.put, []
+    put, calls = writer.commit, []
 
     def failing_put(*arguments, **options):
         calls.append(arguments)
@@ -171,7 +171,7 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
         return put(*arguments, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(writer, "put", failing_put)
+        patch.setattr(writer, "commit", failing_put)
         code, output = run(file)
     assert (code, len(calls) in (6, 7)) == (1, True), output  # Each thread fails at most once.
     assert "repeat the import to resume" in output

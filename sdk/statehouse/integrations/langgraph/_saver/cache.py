@@ -28,6 +28,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
+from statehouse.integrations.langgraph._saver.checkpoint import GraphState, keys_of, value_versions
 from statehouse.integrations.langgraph._saver.orphans import existing
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
@@ -37,7 +38,6 @@ from statehouse.integrations.langgraph._saver.reader import (
     ordered_writes,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.writer import GraphState, keys_of, value_versions
 
 CACHE_BYTES_DEFAULT: Final = 128 * 1024 * 1024
 SMALL_THREADS_SHARE: Final = 1 / 4

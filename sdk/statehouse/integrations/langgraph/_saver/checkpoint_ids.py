@@ -7,13 +7,14 @@ waits out a small offset, like Spanner's commit wait (Corbett et al., 2012), and
 would still be lost is rejected.
 """
 
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from langgraph.checkpoint.base import id as ids
 
-from statehouse import AsyncStatehouse, Get, InvalidRequestError, Scan, StateResult
+from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse._bridge import sleep
 from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._saver.parent import Surroundings
 
 WAIT_S_MAX: Final = 5.0
 """The largest offset between two hosts' clocks that is waited out."""
@@ -31,26 +32,6 @@ def precedes(checkpoint_id: str, parent_id: str) -> bool:
     """Return whether a checkpoint's id was generated before its parent's."""
     are_times = _ticks_of(checkpoint_id) is not None and _ticks_of(parent_id) is not None
     return are_times and checkpoint_id < parent_id
-
-
-class Surroundings(NamedTuple):
-    """The records of a new checkpoint, of its parent, and of the graph's latest, if it has any."""
-
-    own: StateResult
-    parent: StateResult
-    latest: list[Any]
-
-
-async def read_surroundings(
-    client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str, parent_id: str
-) -> Surroundings:
-    """Read them from one snapshot."""
-    own, parent, latest = await client.read(
-        Get(graph.thread, graph.checkpoint(checkpoint_id)),
-        Get(graph.thread, graph.checkpoint(parent_id)),
-        Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
-    )
-    return Surroundings(own, parent, latest)
 
 
 def check_order(

@@ -10,12 +10,11 @@ needs.
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from statehouse import AsyncStatehouse
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._format.chunks import Layout
-from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver.cached_rows import by_key
+from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.reader import (
     ancestors,
     channel_rows,
@@ -54,16 +53,11 @@ class Seeds:
     lost: set[str] = field(default_factory=set)
 
 
-async def seeds_of(
-    client: AsyncStatehouse,
-    graph: GraphKeys,
-    checkpoint_id: str,
-    parent_id: str | None,
-    channels: set[str],
-) -> Seeds:
+async def seeds_of(parent: Parent, checkpoint_id: str, channels: set[str]) -> Seeds:
     """Read the seeds of a new checkpoint's delta channels."""
-    seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
-    walk = await ancestors(client, None, graph, start, channels)
+    client, graph = parent.client, parent.graph
+    seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent.id})
+    walk = await ancestors(client, None, graph, start, channels, prefetched=parent.known_records)
     if walk.lost:
         seeds.missing_parent = (walk.records or [start])[-1].value["parent"]
     for name, record in walk.seeds.items():

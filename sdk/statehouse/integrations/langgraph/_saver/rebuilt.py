@@ -13,7 +13,7 @@ only with a write or a snapshot, so the proof has two parts:
 The second part alone proves nothing, because that run's graph may lack the channel.
 """
 
-from collections.abc import AsyncGenerator, Container, Mapping
+from collections.abc import AsyncGenerator, Container, Iterable, Mapping
 from contextlib import aclosing, suppress
 from typing import Any, NamedTuple
 
@@ -25,13 +25,13 @@ from statehouse.integrations.langgraph._format.layout import (
     is_step_of_run,
     without_value,
 )
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint
 from statehouse.integrations.langgraph._saver.reader import (
     read_ancestors,
     sorted_writes,
     versions_and_values,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.writer import Checkpoint
 
 
 class _Outline(NamedTuple):
@@ -72,10 +72,9 @@ async def of_new(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, new: Checkpoint, parent: StateResult
 ) -> set[str]:
     """Return the channels that a new checkpoint may rebuild, given the row of its parent."""
-    versions, values = new.content.get("channel_versions", {}), new.content["channel_values"]
-    outline = _Outline(versions, values, new.metadata, new.parent_id)
+    outline = _Outline(new.versions, new.values, new.metadata, new.parent_id)
     if parent.exists:
-        return await _unproven(client, codec, graph, outline, is_intact=True)
+        return await _unproven(client, codec, graph, outline, is_intact=True, known=[parent])
     if parent.committed_at is not None:
         # A rollback or a prune has deleted the parent, but history may still have the proof.
         at = parent.commit_ts - 1
@@ -93,14 +92,18 @@ async def _unproven(
     *,
     is_intact: bool,
     at: int | None = None,
+    known: Iterable[Any] = (),
 ) -> set[str]:
-    """Follow each channel without a value back to the last change of its version."""
+    """Follow each channel without a value back to the last change of its version.
+
+    `known` has records that need no read.
+    """
     rebuilt = {name for name in checkpoint.listed if name not in checkpoint.values}
     undecided = without_value(checkpoint.versions, checkpoint.values) - rebuilt
     if not undecided:
         return rebuilt
     child, has_run_since = checkpoint, is_step_of_run(checkpoint.metadata)
-    async with aclosing(_parents(client, codec, graph, checkpoint, at)) as parents:
+    async with aclosing(_parents(client, codec, graph, checkpoint, at, known)) as parents:
         async for parent_id, parent in parents:
             changed = {
                 name for name in undecided if child.versions[name] != parent.versions.get(name)
@@ -122,10 +125,15 @@ async def _unproven(
 
 
 async def _parents(
-    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, checkpoint: _Outline, at: int | None
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    checkpoint: _Outline,
+    at: int | None,
+    known: Iterable[Any],
 ) -> AsyncGenerator[tuple[str, _Outline], None]:
     """Yield the id and the outline of each ancestor, up to one that is gone, or to a cycle."""
-    records, visited = dict[str, Any](), set[str]()
+    records, visited = {record.key: record for record in known}, set[str]()
     while (parent_id := checkpoint.parent_id) and parent_id not in visited:
         visited.add(parent_id)
         key = graph.checkpoint(parent_id)

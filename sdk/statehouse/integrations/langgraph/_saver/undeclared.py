@@ -16,40 +16,34 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from statehouse import AsyncStatehouse
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._format.chunks import is_delta_snapshot
-from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized, without_value
+from statehouse.integrations.langgraph._format.layout import Serialized, without_value
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, value_versions
+from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
-from statehouse.integrations.langgraph._saver.writer import Checkpoint, GraphState, value_versions
 
 
-async def without_unwritten(
-    client: AsyncStatehouse, graph: GraphKeys, state: GraphState | None, new: Checkpoint
-) -> Checkpoint:
+async def without_unwritten(parent: Parent, new: Checkpoint) -> Checkpoint:
     """Leave out each value that the parent lacks although its version is the same.
 
     No step wrote it, because a write changes the version. It would hide the history of a delta
     channel, and a plain channel gets it again at each load.
     """
-    values, versions = new.content["channel_values"], new.versions
+    values, versions = new.values, new.versions
     names = [name for name, value in values.items() if not _is_always_stored(value)]
     unchanged = {
         (name, versions[name]) for name in versions.keys() & names if name not in new.changed
     }
-    if state is not None:
-        unchanged -= state.value_versions
-    if not (unchanged and new.parent_id):
+    if parent.state is not None:
+        unchanged -= parent.state.value_versions
+    if not unchanged or (record := await parent.record()) is None:
         return new
-    parent: Any = await client.get_state(graph.thread, graph.checkpoint(new.parent_id))
-    if not parent.exists:
-        return new
-    before = parent.value.get("channel_versions", {})
-    lacking = without_value(before, parent.value["values"])
+    before = record.value.get("channel_versions", {})
+    lacking = without_value(before, record.value["values"])
     unwritten = {name for name, version in unchanged if name in lacking and before[name] == version}
-    kept = {name: value for name, value in values.items() if name not in unwritten}
-    return replace(new, content=new.content | {"channel_values": kept})
+    return new.with_values({name: value for name, value in values.items() if name not in unwritten})
 
 
 def _is_always_stored(value: Any) -> bool:
@@ -63,20 +57,14 @@ def _is_named_tuple(value: Any) -> bool:
     return isinstance(value, tuple) and hasattr(value, "_fields")
 
 
-async def carry_over(
-    client: AsyncStatehouse,
-    codec: Codec,
-    graph: GraphKeys,
-    state: GraphState | None,
-    new: Checkpoint,
-) -> Checkpoint:
+async def carry_over(parent: Parent, codec: Codec, new: Checkpoint) -> Checkpoint:
     """Add the parent's values that a checkpoint lacks although their versions are unchanged.
 
-    They stay serialized, because this program may lack their classes. `state` is that of the
-    parent, if it is known: then nothing is read unless there is such a value.
+    They stay serialized, because this program may lack their classes. If the parent is cached,
+    nothing is read unless there is such a value.
     """
     # Unlisted delta channels are only inferred, which is no reason to drop a value.
-    values, deltas = new.content["channel_values"], new.deltas - new.unlisted_deltas
+    values, deltas, state = new.values, new.deltas - new.unlisted_deltas, parent.state
     missing = {(name, version) for name, version in new.versions.items() if name not in values}
     if state is not None:
         # Snapshots can be large, so do not read one that its first bytes already give away.
@@ -87,40 +75,36 @@ async def carry_over(
         }
         missing &= state.value_versions
         missing = {(name, version) for name, version in missing if name not in snapshots}
-    if not (missing and new.parent_id):
+    if not missing:
         return new
-    stored, read_at = await _values_of_parent(client, graph, state, new.parent_id, missing)
+    stored, read_at = await _values_of(parent, missing)
     carried = {
         name: value
         for name, value in stored.items()
         if name not in deltas or _is_plain_value(codec, value)
     }
-    content = new.content | {"channel_values": values | carried}
-    return replace(new, content=content, carried_at=read_at if carried else 0)
+    return replace(new.with_values(values | carried), carried_at=read_at) if carried else new
 
 
-async def _values_of_parent(
-    client: AsyncStatehouse,
-    graph: GraphKeys,
-    state: GraphState | None,
-    parent_id: str,
-    wanted: set[tuple[str, Any]],
+async def _values_of(
+    parent: Parent, wanted: set[tuple[str, Any]]
 ) -> tuple[dict[str, Serialized], int]:
     """Return the parent's values with these names and versions. Reads only if one is not cached.
 
     Also returns a commit_ts before they were read, or 0 if they were all cached.
     """
-    if state is not None and state.checkpoint_id == parent_id:
+    if (state := parent.state) is not None:
         cached = {name: state.channels[name][1].cached_value() for name, _ in sorted(wanted)}
         values = {name: value for name, value in cached.items() if value is not None}
         if len(values) == len(wanted):
             return values, 0
-    parent = await client.get_state(graph.thread, graph.checkpoint(parent_id))
+    if (record := await parent.record()) is None:
+        return {}, 0
     values = {}
-    for name, _ in sorted(wanted & value_versions(parent.value)) if parent.exists else ():
+    for name, _ in sorted(wanted & value_versions(record.value)):
         with suppress(LostValueError):  # It was erased after the run had loaded it.
-            values[name] = await load_channel(client, RawCodec(), graph, parent, name)
-    return values, parent.served_at
+            values[name] = await load_channel(parent.client, RawCodec(), parent.graph, record, name)
+    return values, record.served_at
 
 
 def _is_plain_value(codec: Codec, value: Serialized) -> bool:

@@ -14,6 +14,8 @@ from statehouse.errors import AgentNotFoundError, LostValueError
 from statehouse.integrations.langgraph._format.chunks import Descriptor
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized
 from statehouse.integrations.langgraph._saver import message_lists
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, value_versions
+from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.reader import load_channel
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 
@@ -53,22 +55,36 @@ class Candidate(NamedTuple):
 
 
 async def read_originals(
-    client: AsyncStatehouse,
-    codec: Codec,
-    graph: GraphKeys,
-    record: Any,
-    candidates: Mapping[str, Candidate],
-) -> dict[str, Serialized]:
-    """Return a checkpoint's bytes of each value that differs from them only by being loaded."""
-    originals = {}
+    parent: Parent, codec: Codec, new: Checkpoint, candidates: Mapping[str, Candidate]
+) -> tuple[dict[str, Serialized], int]:
+    """Return the stored bytes of each value that differs from them only by being loaded.
+
+    Also returns a commit_ts before they were read.
+    """
+    versions = {name: new.versions[name] for name in candidates if name in new.versions}
+    record = await _loaded_record(parent, new, versions) if versions else None
+    if record is None:
+        return {}, 0
+    originals, stored_versions = {}, value_versions(record.value)
     for name, candidate in candidates.items():
+        if (name, versions.get(name)) not in stored_versions:
+            continue
         if not candidate.has_format(Descriptor.of(record.value, name).kind):
             continue
         with suppress(LostValueError):  # It was erased or trimmed after the run had loaded it.
-            stored = await load_channel(client, RawCodec(), graph, record, name)
+            stored = await load_channel(parent.client, RawCodec(), parent.graph, record, name)
             if stored != candidate.value and candidate.is_load_of(codec, stored):
                 originals[name] = stored
-    return originals
+    return originals, record.served_at
+
+
+async def _loaded_record(parent: Parent, new: Checkpoint, versions: Mapping[str, Any]) -> Any:
+    """Return the record of the checkpoint that a new one's values were loaded from, or None."""
+    record = await parent.record()
+    if not new.is_fork or (record is not None and _has_versions(record, versions)):
+        return record
+    copied = await _read_copied(parent.client, parent.graph, parent.id, versions)
+    return record if copied is None else copied
 
 
 async def holders(client: AsyncStatehouse, thread: str) -> list[str]:
@@ -82,12 +98,12 @@ async def holders(client: AsyncStatehouse, thread: str) -> list[str]:
     return agents
 
 
-def has_versions(record: Any, versions: Mapping[str, Any]) -> bool:
+def _has_versions(record: Any, versions: Mapping[str, Any]) -> bool:
     """Return whether a checkpoint has these versions of some channels."""
     return bool(versions.items() <= record.value.get("channel_versions", {}).items())
 
 
-async def read_copied(
+async def _read_copied(
     client: AsyncStatehouse, graph: GraphKeys, parent_id: str | None, versions: Mapping[str, Any]
 ) -> Any:
     """Return the record that `update_state(as_node="__copy__")` has copied, or None if it is gone.
@@ -100,7 +116,7 @@ async def read_copied(
         scan = Scan(graph.thread, graph.checkpoints, _SIBLING_BATCH_SIZE, after=after)
         (records,) = await client.read(scan)
         for record in records:
-            if has_versions(record, versions):
+            if _has_versions(record, versions):
                 return record
         if len(records) < _SIBLING_BATCH_SIZE:
             return None

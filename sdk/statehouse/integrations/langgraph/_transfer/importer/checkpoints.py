@@ -42,7 +42,11 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS
 from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.base import read_base
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, GraphState
 from statehouse.integrations.langgraph._saver.group_commit import takes_results, task_result
+from statehouse.integrations.langgraph._saver.parent import Parent
+from statehouse.integrations.langgraph._saver.plan import plan
 from statehouse.integrations.langgraph._saver.reader import (
     Match,
     ancestors,
@@ -82,7 +86,7 @@ class _Copy:
         # Compare the record without what the saver adds to it, and then the channels' values.
         added = ("names", RESTORED_SEEDS)
         fields = {name: part for name, part in self.record.value.items() if name not in added}
-        if fields | {"values": {}} != checkpoint.record(_CODEC, {}):
+        if fields | {"values": {}} != checkpoint.record(_CODEC.plain(checkpoint.metadata), {}):
             return True
         if self.channels is None:
             return False
@@ -102,7 +106,7 @@ class _HeldResult:
     key: str
     record: bytes
 
-    def fits(self, graph: GraphKeys, child: writer.Checkpoint) -> bool:
+    def fits(self, graph: GraphKeys, child: Checkpoint) -> bool:
         """Return whether a checkpoint applies this result, and has room for it in its commit."""
         if (graph, child.parent_id) != (self.graph, self.checkpoint_id):
             return False
@@ -134,7 +138,7 @@ class ThreadCopier:
     on_commit: Callable[[int], None]
 
     def __post_init__(self) -> None:
-        self._states: dict[GraphKeys, writer.GraphState] = {}
+        self._states: dict[GraphKeys, GraphState] = {}
         self._tagger = Tagger(self.user_field, time_of_id(self.outline.summary.newest_id))
         self._result = Counts()
         self._digests = set(self.outline.digests.values())
@@ -286,7 +290,7 @@ class ThreadCopier:
             if not already_stored.issuperset(writes):
                 await self._put_writes(original, writes, node=nodes.get(writes[0].task, ""))
 
-    async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
+    async def _put(self, graph: GraphKeys, checkpoint: Checkpoint) -> None:
         if self._held and not self._held.fits(graph, checkpoint):
             await self._commit_held()
         results = {self._held.key: self._held.record} if self._held else {}
@@ -302,19 +306,16 @@ class ThreadCopier:
             is_parent_latest=state is not None,
             state_user=self._state_user(checkpoint.content["channel_values"]),
         )
-        if state is None or state.checkpoint_id != checkpoint.parent_id:
+        parent = Parent(self.client, graph, checkpoint.parent_id, state)
+        if not parent.is_latest:
             # A branch stores its snapshots again. Without the serializer, none is proven unneeded.
             checkpoint = replace(checkpoint, unlisted_deltas=frozenset(checkpoint.without_value))
-        write = writer.CheckpointWrite(
-            client=self.client,
-            codec=_CODEC,
-            graph=graph,
-            checkpoint=checkpoint,
+        tx, state = await writer.commit(
+            self.client,
+            plan(graph, *await read_base(parent, _CODEC, checkpoint)),
             begin=lambda: (self._begin(run_id=run_id), results),
-            state=state,
             tag=partial(self._tag_with_stamp, tag),
         )
-        tx, state = await writer.put(write)
         self._held = None
         self._states = {graph: state}  # The graphs are copied one after the other.
         self._note_commit(tx)

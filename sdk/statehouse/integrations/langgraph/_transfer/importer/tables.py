@@ -31,7 +31,7 @@ from statehouse.integrations.langgraph._format.layout import (
     StoredWrite,
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
-from statehouse.integrations.langgraph._saver.writer import Checkpoint
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint
 
 _SPLITTABLE_CODECS: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_CHANNEL_FORMAT: Final = 4

@@ -14,7 +14,7 @@ from xxhash import xxh3_128_digest
 
 from statehouse.integrations.langgraph._decoder.serialization import loads
 from statehouse.integrations.langgraph._format.layout import BRANCH, SENDS, START, join_of
-from statehouse.integrations.langgraph._saver.writer import Checkpoint
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint
 
 
 def nodes_by_task(ns: str, checkpoint: Checkpoint) -> dict[str, str]:
