@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse._shared import markers
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations.model import IMPORT_REASON
@@ -352,7 +353,9 @@ class ThreadCopier:
         self._note_commit(tx)
 
     def _begin(self, **metadata: Any) -> AsyncTransaction:
-        tx = self.client.begin_transaction(actor="langgraph", reason=IMPORT_REASON, **metadata)
+        tx = self.client.begin_transaction(
+            actor="langgraph", reason=IMPORT_REASON, extra=markers.keep("reason"), **metadata
+        )
         tx.require(self.outline.agent_id, unchanged_since=self.unchanged_since)
         return tx
 
