@@ -143,7 +143,7 @@ class ClusterSettings:
     level: int = LEVEL_MIN
     """The highest feature level that this release supports. The state machine defines levels."""
     required_level: int = LEVEL_MIN
-    """The feature level that every member must support. No command is appended at a lower one."""
+    """The lowest feature level at which a new cluster appends commands."""
     certificates: Certificates | None = None
     """Credentials for mutual TLS between nodes; None for plaintext connections."""
     timing: Timing = field(default_factory=Timing)

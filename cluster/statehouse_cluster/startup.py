@@ -258,6 +258,7 @@ def _bootstrap_if_new(
         client_address=settings.client_address,
         stop=stop,
         report=report,
+        level=settings.level,
         requests=requests,
         certificates=settings.certificates,
     )
@@ -311,7 +312,7 @@ def _assemble(
         bounds=settings.bounds,
         randomness=randomness,
         level=settings.level,
-        required_level=settings.required_level,
+        required_level=max(settings.required_level, min(identity.initial_level, settings.level)),
     )
     admission.raft, admission.snapshots = raft, snapshots
     components = Components(

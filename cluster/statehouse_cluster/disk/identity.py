@@ -79,6 +79,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Empty until the node has bootstrapped or joined a cluster."""
     initial_members: tuple[Member, ...] = msgspec.field(default=(), name="bound_members")
     """The initial configuration that this node agreed to during bootstrap, if any."""
+    initial_level: int = 0
+    """The highest feature level that all initial members reported then; 0 if one reported none."""
     has_journal: bool = msgspec.field(default=False, name="begun")
     """Whether the journal was created. If so, a missing journal means that votes were lost."""
     removed: bool = False

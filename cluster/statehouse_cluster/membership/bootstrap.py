@@ -21,6 +21,7 @@ import msgspec
 
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.interfaces import (
+    LEVEL_MIN,
     UNINITIALIZED,
     Certificates,
     Member,
@@ -103,6 +104,7 @@ def bootstrap_cluster(
     client_address: str,
     stop: threading.Event,
     report: Callable[[str], None],
+    level: int = LEVEL_MIN,
     requests: InitRequests | None = None,
     certificates: Certificates | None = None,
     timeout_s: float | None = None,
@@ -119,6 +121,7 @@ def bootstrap_cluster(
         client_address: This node's address for clients.
         stop: Aborts the bootstrap when set.
         report: Receives log lines.
+        level: The highest feature level that this release supports.
         requests: The operator's requests to initialize the cluster.
         certificates: Credentials for mutual TLS, if enabled.
         timeout_s: Abort after this many seconds; None waits indefinitely.
@@ -139,7 +142,7 @@ def bootstrap_cluster(
             f"{identity.name} is not in its own list of peers, {', '.join(sorted(peers))}; add it"
         )
     me = Member(identity.name, identity.uuid, peers[identity.name], client_address)
-    node = _BootstrapNode(directory, identity, me, peers)
+    node = _BootstrapNode(directory, identity, me, peers, level)
     if len(peers) == 1:
         node.advance(is_requested=True)
         if listener is not None:
@@ -166,7 +169,12 @@ class _BootstrapNode:
     """A node's bootstrap state. Implements `LinkCallbacks`, accepting only probes."""
 
     def __init__(
-        self, directory: DataDirectory, identity: Identity, me: Member, peers: Mapping[str, str]
+        self,
+        directory: DataDirectory,
+        identity: Identity,
+        me: Member,
+        peers: Mapping[str, str],
+        level: int,
     ) -> None:
         self._directory = directory
         self._me = me
@@ -176,7 +184,9 @@ class _BootstrapNode:
         """The latest reply of each reachable peer."""
         self.join_reason = ""
         """Why this node must be added to an existing cluster instead, if it must."""
-        self.hello = Hello("probe", me.name, me.uuid, "", me.peer_address, me.client_address)
+        self.hello = Hello(
+            "probe", me.name, me.uuid, "", me.peer_address, me.client_address, level=level
+        )
 
     def advance(self, *, is_requested: bool) -> str:
         """Take every possible step durably. Return the reason to wait, or "" when done."""
@@ -188,7 +198,14 @@ class _BootstrapNode:
                 case Wait(reason):
                     return reason
                 case Prepare(members):
-                    self._store(msgspec.structs.replace(self.identity, initial_members=members))
+                    # Every member has replied now. One may be absent at the first election.
+                    levels = [reply.level for reply in self.replies.values()]
+                    level = min([self.hello.level, *levels])
+                    self._store(
+                        msgspec.structs.replace(
+                            self.identity, initial_members=members, initial_level=level
+                        )
+                    )
                 case Commit(cluster_id):
                     self._store(msgspec.structs.replace(self.identity, cluster_id=cluster_id))
         return ""

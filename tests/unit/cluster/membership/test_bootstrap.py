@@ -86,6 +86,7 @@ class InitialMembers:
         self.stop = threading.Event()
         self.reports = []
         self.pool = ThreadPoolExecutor(8)
+        self.levels = {}
 
     def start(self, name, *, listed=None, crash_at=None, client="c", timeout_s=DEADLINE_S):
         return self.pool.submit(self._run, name, listed or self.listed, crash_at, client, timeout_s)
@@ -103,6 +104,7 @@ class InitialMembers:
                 client_address=client,
                 stop=self.stop,
                 report=self.reports.append,
+                level=self.levels.get(name, 1),
                 requests=RepeatedRequests() if name == "n1" else None,
                 timeout_s=timeout_s,
             )
@@ -174,6 +176,14 @@ def test_three_nodes_agree_on_cluster_id_and_configuration(make_nodes):
         directory = DataDirectory.open(nodes.root / name)
         assert directory.load() in identities
         directory.close()
+
+
+@pytest.mark.parametrize("levels", [(7, 7, 7), (7, 8, 6), (7, 0, 7)])
+def test_every_node_records_the_level_that_all_have_reported(make_nodes, levels):
+    nodes = make_nodes()
+    nodes.levels = dict(zip(nodes.listed, levels, strict=True))
+    futures = [nodes.start(name) for name in nodes.listed]
+    assert {result(future).initial_level for future in futures} == {min(levels)}
 
 
 def test_single_node_bootstraps_without_listener(tmp_path):
