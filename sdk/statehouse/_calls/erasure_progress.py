@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from statehouse_proto.v2.cluster_pb2 import StatusRequest
+
 from statehouse._calls import cluster, history
 from statehouse._session.session import Session
 from statehouse.errors import StatehouseError
@@ -15,6 +17,7 @@ from statehouse.models.retention import ErasureStatus
 _log = logging.getLogger("statehouse")
 
 _POLL_S: Final = 0.25
+_REQUEST_TIMEOUT_S: Final = 2.0
 _WARN_AFTER_S: Final = 5.0
 """A longer wait is logged as a warning, which Python shows even if logging is not configured."""
 
@@ -58,7 +61,7 @@ async def wait_for_earlier_erasures(
 ) -> tuple[str, ...]:
     """Wait up to `wait_s` seconds until no member's disk has what anyone has erased so far.
 
-    Returns the members that have not confirmed it.
+    This starts the purges that the members have deferred. Returns those that have not confirmed.
     """
     give_up_at_s = time.monotonic() + wait_s
     through = head = (await history.now(session, namespace)).commit_ts
@@ -70,10 +73,19 @@ async def wait_for_earlier_erasures(
         if not through:
             return ()
         progress = await _poll(session, through, status.members)
+        for member in status.members:
+            if member.name in progress.waiting:
+                await _start_purge(session, member, through)
         if not progress.waiting or time.monotonic() >= give_up_at_s:
             return progress.waiting
         on_progress(progress)
         await session.sleep(_POLL_S)
+
+
+async def _start_purge(session: Session, member: Member, commit_ts: int) -> None:
+    request = StatusRequest(purge_through=commit_ts)
+    with suppress(StatehouseError):  # The next poll asks again, and a restart purges by itself.
+        await session.call_node("Status", member.client_address, request, _REQUEST_TIMEOUT_S)
 
 
 def _describe(progress: ErasureStatus) -> str:

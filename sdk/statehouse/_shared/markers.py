@@ -12,6 +12,10 @@ from typing import Final
 PREFIX: Final = "statehouse."
 KEEP: Final = PREFIX + "keep"
 """Names `actor`, `reason` or entries of `extra`, separated by spaces."""
+EXPIRES_DELETED: Final = PREFIX + "expires_deleted"
+"""On an erasure: it covers only deleted threads, so it is no activity of one that has their id."""
+DEFER_PURGE: Final = PREFIX + "defer_purge"
+"""On an erasure: nobody waits for the disks, so a node may purge it later, together with others."""
 
 
 def kept_names(extra: Mapping[str, str]) -> list[str]:

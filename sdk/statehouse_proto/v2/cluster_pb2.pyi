@@ -101,12 +101,19 @@ Global___Member: _TypeAlias = Member  # noqa: Y015
 class StatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    PURGE_THROUGH_FIELD_NUMBER: _builtins.int
+    purge_through: _builtins.int
+    """The caller waits for `erased_through` to reach this commit_ts, so the node no longer defers the
+    purge of the erasures up to it. A node that does not know this field defers none.
+    """
     def __init__(
         self,
+        *,
+        purge_through: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["purge_through", b"purge_through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

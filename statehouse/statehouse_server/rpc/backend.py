@@ -176,10 +176,14 @@ class Backend(Protocol):
     def fail(self, error: Exception) -> None:
         """Stop this node permanently, because `error` means its data cannot be trusted."""
 
+    def request_purge(self, through: int) -> None:
+        """Stop deferring the purge of the erasures up to this commit_ts."""
+
     def copy_state(self, known: Collection[bytes]) -> AsyncGenerator[CopyPart, None]:
         """Stream a checkpoint of this node, skipping files whose fingerprint is in `known`.
 
-        Yields None until it is ready, then its manifest, then the bytes of its files.
+        It first purges what has been erased. Yields None until it is ready, then its manifest, then
+        the bytes of its files.
         """
 
     def add_member(self, peer_address: str) -> AsyncGenerator[AddProgress, None]:

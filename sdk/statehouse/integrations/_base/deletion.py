@@ -12,11 +12,12 @@ written after the delete. There are two ways to get both:
   several keys, records what to erase in its own commit, with `schedule_erasure`. `finish_erasures`
   then erases only what is older than that commit. After a crash, the next call finishes the job.
 
-A value is unreadable as soon as its erasure commits. Each member then removes it from disk in the
-background. A delete does not wait for that, because one member that is down would block it.
+A value is unreadable as soon as its erasure commits. Each member removes it from disk within about
+ten minutes, in one purge for all such deletes. A delete does not wait for that, because one member
+that is down would block it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from secrets import token_hex
 from typing import Any, Final
@@ -27,6 +28,7 @@ from statehouse import (
     ConflictError,
     NotFoundError,
 )
+from statehouse._shared.markers import DEFER_PURGE
 from statehouse.errors import AgentNotFoundError
 from statehouse.models import Ownership
 
@@ -40,6 +42,12 @@ ERASURE_JOBS: Final = Ownership(
     advice="use a point before or after that delete; if it was interrupted, repeat it",
 )
 """A job erases what is older than its own commit, so a copy of it would erase newer values."""
+
+
+def in_background(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `client.erase` for a delete: this metadata, and a deferred purge."""
+    extra = {**(metadata.get("extra") or {}), DEFER_PURGE: "true"}
+    return {**metadata, "extra": extra, "timeout": 0}
 
 
 async def delete_agent(
@@ -57,7 +65,7 @@ async def delete_agent(
     with suppress(AgentNotFoundError):
         if erase:
             await client.erase(
-                agent_id, everything=True, remove=True, forks=True, timeout=0, **metadata
+                agent_id, everything=True, remove=True, forks=True, **in_background(metadata)
             )
         else:
             await client.remove_agent(agent_id, **metadata)
@@ -88,7 +96,7 @@ async def erase_values(
     targets += [{"prefix": prefix, "partial_names": True} for prefix in prefixes]
     for target in targets:
         with suppress(AgentNotFoundError, NotFoundError):
-            await client.erase(agent_id, **target, before=before, timeout=0, **metadata)
+            await client.erase(agent_id, **target, before=before, **in_background(metadata))
 
 
 def schedule_erasure(

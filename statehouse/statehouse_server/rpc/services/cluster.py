@@ -31,6 +31,8 @@ class ClusterService:
         self._shared_settings = shared_settings or {}
 
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
+        if request.purge_through:
+            self._backend.request_purge(request.purge_through)
         response = cluster.status_to_wire(self._backend.status(), self._version, self._git_sha)
         response.problem = self._backend.health_problem()
         response.shared_settings.update(self._shared_settings)
