@@ -66,6 +66,7 @@ OTHER_READS = {
     "state.FindText in history": NAMESPACE | {"texts": ["field"], "history": True, "commits": True},
     "state.FindText in threads": NAMESPACE | {"texts": ["absent"], "agents": {}},
     "state.ListAttributeHistory": NAMESPACE | {"where": ADA},
+    "state.ListAttributeHistory deleted": NAMESPACE | {"deleted_before_us": 2**62},
     "state.ListAttributeHistory without": NAMESPACE | {"without": ["absent"]},
     "state.FindMemories": NAMESPACE | {"names": ["ada"], "threads": ["a"]},
     "state.FindMemories unattributed": NAMESPACE | {"unattributed": True},

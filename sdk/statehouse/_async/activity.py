@@ -6,19 +6,20 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Unpack
 
-from statehouse_proto.v2 import history_pb2
+from statehouse_proto.v2 import history_pb2, state_pb2
 
 from statehouse._async.group import AsyncGroup
 from statehouse._calls import (
     history,
     reads,
 )
-from statehouse._wire import requests
+from statehouse._wire import attributes, requests
 from statehouse.models.activity import Activity, RecentAgents, RecentRuns
+from statehouse.models.attributes import DeletedThread
 from statehouse.models.history import (
     ReadOptions,
 )
-from statehouse.models.state import At
+from statehouse.models.state import At, us_of_datetime
 
 
 class AsyncActivityLog(AsyncGroup):
@@ -73,6 +74,31 @@ class AsyncActivityLog(AsyncGroup):
         fields = {"agent_ids": agent_ids, "since": requests.point(since, "since")}
         request = self._scope.request(history_pb2.IdleAgentsRequest, options, **fields)
         return await self._session.run(reads.items, request, "agent_ids")
+
+    async def deleted_threads(
+        self, before: datetime, *, names: Iterable[str] = (), **options: Unpack[ReadOptions]
+    ) -> list[DeletedThread]:
+        """List the threads that were deleted before a time, and are neither erased nor trimmed.
+
+        Args:
+            before: A timezone-aware time.
+            names: The attributes whose past values to return.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The last such deletion of each agent that the user may read, in order of their ids.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+        """
+        requests.point(before, "before")
+        request = self._scope.request(
+            state_pb2.ListAttributeHistoryRequest,
+            options,
+            names=attributes.names(names, "names"),
+            deleted_before_us=max(us_of_datetime(before), 1),
+        )
+        return await self._session.run(reads.deleted_threads, request)
 
     async def recent_runs(
         self,

@@ -9,7 +9,13 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import limits
 from statehouse._wire.requests import checked_name, checked_number, checked_text
 from statehouse.errors import InvalidRequestError, TooLargeError
-from statehouse.models.attributes import AttributeHistory, Attributes, FoundAgent, SortKey
+from statehouse.models.attributes import (
+    AttributeHistory,
+    Attributes,
+    DeletedThread,
+    FoundAgent,
+    SortKey,
+)
 from statehouse.models.state import datetime_of_us, us_of_datetime
 
 _SORT_KEY_MAX: Final = 2**63 - 1
@@ -92,6 +98,13 @@ def history(message: state.AttributeHistory) -> AttributeHistory:
     """Decode a result of a search of past attributes."""
     values, last = values_by_name(message.values), values_by_name(message.last)
     return AttributeHistory(message.agent_id, values, last, message.removed)
+
+
+def deleted_thread(message: state.AttributeHistory) -> DeletedThread:
+    """Decode a result of a search of deleted threads."""
+    values, last = values_by_name(message.values), values_by_name(message.last)
+    time = datetime_of_us(message.last_written_at_us)
+    return DeletedThread(message.agent_id, message.deleted_at, values, last, time, message.removed)
 
 
 def _is_list(values: Any) -> bool:

@@ -10,6 +10,8 @@ decide about a thread that may match or is shared, so such a thread stays.
 A LangGraph thread's agent may also have the application's own keys (`_own_keys.py`). An erasure
 leaves those. A deletion removes a whole agent, so it spares such a thread.
 
+An erasure also takes the threads that were deleted before the cutoff (`_deleted_threads.py`).
+
 A fork reads its parent's history. So a fork goes before its parent, and a parent stays if one of
 its forks does. No progress is stored: after an interruption, a new plan has what is left.
 
@@ -17,14 +19,17 @@ See docs/design/data-lifecycle.md#expiry-of-idle-threads.
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, Literal
 
 from statehouse import AsyncStatehouse
+from statehouse._bridge import wait_for_earlier_erasures
 from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse._shared.markers import EXPIRES_DELETED
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
@@ -39,8 +44,9 @@ from statehouse.errors import (
     StatehouseError,
 )
 from statehouse.forgetting import _own_keys
-from statehouse.forgetting._customer.model import ProgressCallback
+from statehouse.forgetting._customer.model import Item, ProgressCallback
 from statehouse.forgetting._customer.threads import ThreadSelector
+from statehouse.forgetting._deleted_threads import Deletion, list_deletions
 from statehouse.forgetting._failures import failure_of_item, interruption
 from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse.integrations.langgraph._decoder.summary import finished_threads
@@ -84,6 +90,7 @@ class ExpiryPlan:
         spared: The threads that are listed as idle but stay, each with the reason.
         forks: The agent ids of the forks of each thread that may expire, by its agent id.
         own_keys: Some names of the application's own keys that stay, by the agent id of a thread.
+        deletions: For each of `threads` that is already deleted, that deletion, by its agent id.
         postponed: How many more threads would expire without the limit.
     """
 
@@ -93,6 +100,7 @@ class ExpiryPlan:
     spared: list[tuple[Thread, SpareReason]] = field(default_factory=list)
     forks: dict[str, set[str]] = field(default_factory=dict)
     own_keys: dict[str, str] = field(default_factory=dict)
+    deletions: dict[str, Deletion] = field(default_factory=dict)
     postponed: int = 0
 
 
@@ -137,7 +145,7 @@ async def preview(
         thread_filter: Which of the idle threads expire. If it is empty, all do. Otherwise it needs
             metadata or a tag.
         progress: Receives the current step.
-        erase: Whether the plan is to erase the threads.
+        erase: Whether the plan is to erase the threads, and those deleted before the cutoff.
         include_waiting: Whether threads that wait for a human, or may do so, expire too.
         include_own_keys: Whether the application's keys in a LangGraph thread's agent go with it.
         limit: At most this many expire, the oldest first.
@@ -168,8 +176,21 @@ async def preview(
         else:
             plan.spared.append((thread, reason))
 
-    oldest_first = list(reversed(idle))
-    expiring, blocked = _order_forks_first(oldest_first, plan.forks)
+    idle.reverse()
+    if erase:
+        # The erasure of an idle thread covers the earlier ones with its id.
+        covered = {thread.agent_id for thread in idle}
+        async for deletion, doubt in _select_deleted(client, thread_filter, cutoff, covered):
+            progress(f"Checking deleted thread {len(plan.deletions) + 1:,}")
+            reason = doubt or await examiner.reason_to_keep(deletion, include_own_keys)
+            if reason is None:
+                idle.append(deletion.thread)
+                plan.deletions[deletion.thread.agent_id] = deletion
+            else:
+                plan.spared.append((deletion.thread, reason))
+
+    oldest_first = sorted(idle, key=lambda thread: thread.last_activity)
+    expiring, blocked = _order_forks_first(oldest_first, plan)
     for thread in blocked:
         plan.spared.append((thread, "fork"))
     plan.threads = expiring[:limit]
@@ -193,17 +214,36 @@ async def _select_idle(
         if agent_id not in candidates:
             continue
         selector.clear_histories()
-        item = await selector.examine(agent_id)
-        if item is None:
+        if item := await selector.examine(agent_id):
+            yield thread, await _doubt_about(selector, item)
+
+
+async def _select_deleted(
+    client: AsyncStatehouse, thread_filter: ThreadFilter, cutoff: datetime, skipped: set[str]
+) -> AsyncIterator[tuple[Deletion, SpareReason | None]]:
+    """Like `_select_idle`, for the threads that were deleted before the cutoff."""
+    selector = ThreadSelector(client, thread_filter)
+    async for deletion in list_deletions(client, thread_filter, cutoff):
+        agent_id = deletion.thread.agent_id
+        if agent_id in skipped:
             continue
-        if await selector.missing_names(agent_id):
-            yield thread, "missing-metadata"
-        elif item.state != "selected":
-            yield thread, "uncertain"
-        elif await _is_another_users_too(selector, agent_id):
-            yield thread, "shared"
-        else:
-            yield thread, None
+        if thread_filter and deletion.is_last:
+            selector.clear_histories()
+            if item := await selector.examine(agent_id):
+                yield deletion, await _doubt_about(selector, item)
+        elif deletion.has_labels:
+            # The selector would judge whatever has had the id since.
+            yield deletion, None
+
+
+async def _doubt_about(selector: ThreadSelector, item: Item) -> SpareReason | None:
+    """Return why it is not enough that a thread may match a filter, or None if it is."""
+    agent_id = item.address.agent_id
+    if await selector.missing_names(agent_id):
+        return "missing-metadata"
+    if item.state != "selected":
+        return "uncertain"
+    return "shared" if await _is_another_users_too(selector, agent_id) else None
 
 
 async def _is_another_users_too(selector: ThreadSelector, agent_id: str) -> bool:
@@ -287,6 +327,28 @@ class _Examiner:
             return "fork"
         self._plan.forks[thread.agent_id] = forks
         return None
+
+    async def reason_to_keep(
+        self, deletion: Deletion, include_own_keys: bool
+    ) -> SpareReason | None:
+        """Like `reason_to_spare`, for the history of a deleted thread."""
+        agent_id = deletion.thread.agent_id
+        if not await self._may_erase(agent_id):
+            return "denied"
+        try:
+            forks = await self._forks_of(agent_id)
+        except PermissionDeniedError:
+            return "denied"
+        if forks is None or deletion.is_reused_by_fork:
+            return "fork"
+        self._plan.forks[agent_id] = forks
+        if deletion.thread.framework != "langgraph":
+            return None
+        if include_own_keys:
+            is_in_use = not deletion.has_ended_agent and await self._recent_activity(agent_id)
+            if not is_in_use:
+                return None
+        return await self.protect_own_keys(agent_id)
 
     async def protect_own_keys(self, agent_id: str) -> SpareReason | None:
         """Note the application's keys in a LangGraph thread, and say if it must stay for them."""
@@ -430,6 +492,8 @@ def _is_activity(commit: ReplayEvent) -> bool:
     # Forgetting one customer must not postpone the expiry of the threads that read their memories.
     if any(erases_only_requests(operation.system_change) for operation in commit.operations):
         return False
+    if EXPIRES_DELETED in commit.metadata.extra:
+        return False
     # Nor must erasing a thread postpone that of its copies, which 0.13.0 wrote again.
     return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON, AFTER_REWRITE)
 
@@ -443,8 +507,13 @@ def _descendants(dry_run: ErasureStatus) -> set[str]:
     return descendants
 
 
+def _ends_agent(plan: ExpiryPlan, agent_id: str) -> bool:
+    """Return whether a thread's expiry lets its parent expire. What has reused an id stays."""
+    return agent_id not in plan.deletions or plan.deletions[agent_id].is_last
+
+
 def _order_forks_first(
-    threads: list[Thread], forks: Mapping[str, set[str]]
+    threads: list[Thread], plan: ExpiryPlan
 ) -> tuple[list[Thread], list[Thread]]:
     """Return the threads that can expire, each after its forks, and those whose fork stays."""
     ordered: list[Thread] = []
@@ -454,9 +523,10 @@ def _order_forks_first(
     while True:
         blocked = []
         for thread in remaining:
-            if forks[thread.agent_id].issubset(ordered_ids):
+            if plan.forks[thread.agent_id].issubset(ordered_ids):
                 ordered.append(thread)
-                ordered_ids.add(thread.agent_id)
+                if _ends_agent(plan, thread.agent_id):
+                    ordered_ids.add(thread.agent_id)
             else:
                 blocked.append(thread)
         if len(blocked) == len(remaining):
@@ -497,7 +567,8 @@ async def expire(
     outcome = ExpiryOutcome(spared=list(plan.spared))
     try:
         await executor.expire_threads(outcome, progress)
-        outcome.waiting = await executor.wait_for_disks(wait_s, progress)
+        if plan.erase and outcome.threads:
+            outcome.waiting = await executor.wait_for_disks(wait_s, progress)
     except StatehouseError as error:
         names = [thread.agent_id for thread in outcome.threads]
         if names:
@@ -515,8 +586,6 @@ class _Executor:
         self._client = client
         self._plan = plan
         self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
-        self._last_erasure: dict[str, Any] | None = None
-        """The arguments of `client.erase` that cover the same values, and no newer ones."""
 
     async def expire_threads(self, outcome: ExpiryOutcome, progress: ProgressCallback) -> None:
         """Try to expire each thread of the plan, and add it to the outcome."""
@@ -536,7 +605,8 @@ class _Executor:
                 continue
             if spare_reason is None:
                 outcome.threads.append(thread)
-                expired_ids.add(thread.agent_id)
+                if _ends_agent(plan, thread.agent_id):
+                    expired_ids.add(thread.agent_id)
             else:
                 outcome.spared.append((thread, spare_reason))
 
@@ -553,6 +623,9 @@ class _Executor:
         return None
 
     async def _commit(self, agent_id: str) -> None:
+        if deletion := self._plan.deletions.get(agent_id):
+            await self._erase_deleted(agent_id, before=deletion.commit_ts + 1)
+            return
         if agent_id in self._plan.own_keys:
             await self._erase_only_thread(agent_id)
             return
@@ -560,9 +633,22 @@ class _Executor:
         tx.require(agent_id, unchanged_since=self._plan.since)
         tx.remove_agent(agent_id, erase=self._plan.erase)
         with raising_abort_cause():
-            commit_ts = await tx.commit()
-        if self._plan.erase:
-            self._last_erasure = {"agent_id": agent_id, "everything": True, "before": commit_ts}
+            await tx.commit()
+
+    async def _erase_deleted(self, agent_id: str, *, before: int) -> None:
+        """Erase the history of a deleted thread. Its attributes go last: a new plan needs them."""
+        erase = partial(
+            self._client.erase, timeout=0, extra={EXPIRES_DELETED: "true"}, **self._metadata
+        )
+        scope: dict[str, Any] = {"agent_id": agent_id, "before": before}
+        if agent_id in self._plan.own_keys:
+            with suppress(NotFoundError):  # The thread had attributes, but never a key.
+                await erase(**scope, prefix=THREAD_KEYS, if_unchanged_since=self._plan.since)
+            scope["key"] = ATTRIBUTES_KEY
+            await erase(**scope)
+        else:
+            scope["everything"] = True
+            await erase(**scope, if_unchanged_since=self._plan.since)
 
     async def _erase_only_thread(self, agent_id: str) -> None:
         """Erase a LangGraph thread's keys, and then the attributes by which it is listed."""
@@ -573,29 +659,17 @@ class _Executor:
                 agent_id, prefix=THREAD_KEYS, if_unchanged_since=since, timeout=0, **self._metadata
             )
             before = status.commit_ts
-        attributes: dict[str, Any] = {"agent_id": agent_id, "key": ATTRIBUTES_KEY, "before": before}
-        await self._client.erase(**attributes, timeout=0, **self._metadata)
-        self._last_erasure = attributes
+        await self._client.erase(
+            agent_id, key=ATTRIBUTES_KEY, before=before, timeout=0, **self._metadata
+        )
 
     async def wait_for_disks(self, wait_s: float, progress: ProgressCallback) -> tuple[str, ...]:
-        """Wait until all members have purged the erased values, and return those that have not.
-
-        A member that has purged one erasure has purged all earlier ones, so this repeats the last
-        one and waits for that. The repeat covers nothing newer, in case the id has been reused.
-        """
-        if self._last_erasure is None:
-            return ()
+        """Wait until all members have purged the erased values, and return those that have not."""
 
         def show(status: ErasureStatus) -> None:
             progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
-        repeat = self._client.erase(
-            **self._last_erasure,
-            timeout=wait_s,
-            on_progress=show,
-            **self._metadata,
-        )
-        return (await repeat).waiting
+        return await wait_for_earlier_erasures(self._client, wait_s, show)
 
 
 # -- What retention keeps of deleted threads -------------------------------------------------------

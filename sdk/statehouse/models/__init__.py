@@ -3,7 +3,7 @@
 from statehouse._values.codec import Preview
 from statehouse._values.embedding import Attached, Embedded, Embedding
 from statehouse.models.activity import Activity, RecentAgent, RecentAgents, RecentRun, RecentRuns
-from statehouse.models.attributes import FoundAgent
+from statehouse.models.attributes import DeletedThread, FoundAgent
 from statehouse.models.auth import (
     Access,
     AccessCheck,
@@ -80,6 +80,7 @@ __all__ = [
     "ClientLoad",
     "Cursor",
     "CursorChange",
+    "DeletedThread",
     "Diff",
     "Effect",
     "EffectContext",

@@ -54,3 +54,24 @@ class AttributeHistory(Model):
     values: dict[str, list[str]]
     last: dict[str, list[str]]
     removed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedThread(Model):
+    """A result of `activity.deleted_threads`.
+
+    Attributes:
+        agent_id: The thread's agent. The id may have been used again.
+        deleted_at: The commit that removed the agent, or its attribute `framework`.
+        values: The values that the agent had until then of the requested names, up to 32 of each.
+        last: Its attributes just before that commit.
+        last_written_at: When those were written.
+        removed: Whether the agent is removed now.
+    """
+
+    agent_id: str
+    deleted_at: int
+    values: dict[str, list[str]]
+    last: dict[str, list[str]]
+    last_written_at: datetime
+    removed: bool
