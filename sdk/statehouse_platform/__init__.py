@@ -1,4 +1,4 @@
-"""What the client and the server share below the protocol: system calls, and RocksDB's files.
+"""What the client and the server share below the protocol: system calls, and libraries' files.
 
 Where Linux, macOS and Windows differ, a function tests for the feature that it needs, never for the
 name of the system. The tests can therefore simulate another system by adding and removing names in

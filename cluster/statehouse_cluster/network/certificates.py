@@ -4,11 +4,14 @@ import ipaddress
 import math
 import ssl
 import time
+from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import Any, Final, NamedTuple
+
+from statehouse_platform import certificates
 
 from statehouse_cluster.interfaces import CertificateInfo, Revocations
 from statehouse_cluster.network.cert_identity import IdentityPatterns, names_in
@@ -177,9 +180,9 @@ class NodeCertificates:
             # Kubernetes mounts secrets as owned by root and readable by the node's group.
             if stat.st_mode & (0o037 if stat.st_uid == 0 else 0o077):
                 raise CertificateError(f"{key} is accessible to other users: chmod 600 {key}")
-            pem = ca.read_bytes(), certificate.read_bytes(), key.read_bytes()
+            pem = _read_pem(ca), _read_pem(certificate), _read_pem(key)
             contexts = {server_side: self._context(server_side) for server_side in (True, False)}
-            decoded = handshake_in_memory(contexts[True], contexts[False])
+            session = handshake_in_memory(contexts[True], contexts[False])
         except ssl.SSLCertVerificationError as error:
             clock_advice = "check the clocks here and where it was issued, then " * (
                 error.verify_code in VALIDITY_ERROR_CODES
@@ -194,9 +197,13 @@ class NodeCertificates:
             raise CertificateError(
                 f"{certificate} and {key} cannot be used: {error}; copy them again"
             ) from None
+        decoded: dict[str, Any] = session.getpeercert() or {}
         self._check(decoded, certificate)
+        chain = _verified_chain(session)
+        if problem := certificates.grpc_problem(chain):
+            raise CertificateError(f"no client could connect with {certificate}: {problem}")
         issuer = {key: value for part in decoded["issuer"] for key, value in part}
-        expires_at_s = ssl.cert_time_to_seconds(decoded["notAfter"])
+        expires_at_s = int(certificates.first_to_expire(chain).not_after.timestamp())
         cas = frozenset(contexts[True].get_ca_certs(binary_form=True))
         info = CertificateInfo(issuer.get("commonName", ""), expires_at_s)
         web_context = self._context(True)
@@ -235,8 +242,8 @@ class NodeCertificates:
             )
 
 
-def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-    """Perform a TLS handshake in memory, and return the client's decoded certificate.
+def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
+    """Perform a TLS handshake in memory, and return the server's session.
 
     Raises ssl.SSLError.
     """
@@ -246,7 +253,25 @@ def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[
     for side in (client_session, server_session) * 2:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return server_session.getpeercert() or {}
+    return server_session
+
+
+def _verified_chain(session: ssl.SSLObject) -> list[certificates.Certificate]:
+    """Return the peer's chain up to its root, without the certificates that it does not need."""
+    # The public method of the same name needs Python 3.13.
+    chain = session._sslobj.get_verified_chain()  # type: ignore[attr-defined]
+    return certificates.parse("".join(certificate.public_bytes() for certificate in chain))
+
+
+def _read_pem(path: Path) -> bytes:
+    """Return a file's content for gRPC, which unlike OpenSSL does not skip a byte order mark."""
+    pem = path.read_bytes().removeprefix(BOM_UTF8)
+    if b"-----BEGIN" not in pem:
+        raise CertificateError(
+            f"{path} is not PEM text. If it is UTF-16, which Windows PowerShell's `>` writes, save"
+            " it as UTF-8; otherwise copy it again"
+        )
+    return pem
 
 
 def _permission_error(error: PermissionError) -> CertificateError:

@@ -144,18 +144,20 @@ _ADVICE: Final = {
 
 
 def not_connected(
-    address: str, details: str = "", *, timed_out: bool = False, expired: str = ""
+    address: str, details: str = "", *, timed_out: bool = False, certificate_problem: str = ""
 ) -> FailedAttempt:
     """Connecting failed, so nothing was sent.
 
-    `details` is gRPC's message, and `expired` describes an expired client certificate.
+    `details` is gRPC's message, and `certificate_problem` says why the client's cannot work.
     """
     default = WRONG_URL_ADVICE
     host = address.rpartition(":")[0]
     if host != "localhost" and re.fullmatch(r"[\w-]+", host):
         # `Statehouse("agent-data")` names a host, but may have been meant as a directory.
         default += f" To open a directory instead, write ./{host}"
-    advice = expired or next((advice for part, advice in _ADVICE.items() if part in details), "")
+    advice = certificate_problem or next(
+        (advice for part, advice in _ADVICE.items() if part in details), ""
+    )
     error = errors.ConnectionError(f"no connection to {address}; {advice or default}")
     return FailedAttempt(
         error,

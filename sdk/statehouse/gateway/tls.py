@@ -5,7 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from statehouse import InvalidRequestError
-from statehouse._transport import certificate_expiry
+from statehouse._shared import text_files
+from statehouse._transport import certificate_problems
 
 
 class ServingCertificate:
@@ -29,7 +30,7 @@ class ServingCertificate:
     def has_expired(self) -> bool:
         """Whether the next client would get an expired certificate."""
         self._reload()
-        return certificate_expiry.has_expired(self._pem)
+        return certificate_problems.has_expired(self._pem)
 
     def _select(self, connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
         self._reload()
@@ -47,7 +48,7 @@ class ServingCertificate:
 
     def _load(self, file_states: list[tuple[int, int, int]]) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        pem = self._files[0].read_text("ascii", "ignore")
+        pem = text_files.read_text(self._files[0])
         # Without a password, OpenSSL would prompt for that of an encrypted key.
         context.load_cert_chain(*self._files, password=b"")
         self._current, self._pem, self._loaded_states = context, pem, file_states
