@@ -50,8 +50,8 @@ def numbered(count):
         "google_genai:judge",
     ],
 )
-def test_each_call_has_one_text_and_no_tools_and_an_error_is_not_retried(server, model):
-    server.reply = lambda text: 500 if text == "Fails." else honest(text)
+def test_each_call_has_one_text_and_no_tools_and_a_refusal_is_not_retried(server, model):
+    server.reply = lambda text: 400 if text == "Fails." else honest(text)
     texts = ["Lives in Bern.", TEXT, "Fails."]
     judge = ModelJudge(model)
     assert server.requests == []
@@ -62,6 +62,14 @@ def test_each_call_has_one_text_and_no_tools_and_an_error_is_not_retried(server,
         assert sum(text in json.dumps(body) for text in texts) == 1
     assert model in judge.notice
     assert "3 calls, 1 text left unchecked (the last because the call failed" in judge.summary()
+
+
+@pytest.mark.parametrize("model", [MODEL, "anthropic:judge", "google_genai:judge"])
+def test_a_rate_limit_is_waited_out(server, model):
+    server.reply = lambda text: 429 if server.texts.count(text) == 1 else honest(text)
+    judge = ModelJudge(model)
+    assert judge(CLAIM, ["Lives in Bern.", TEXT]) == [[], [WRONG]]
+    assert (judge.calls, judge.unchecked, len(server.requests)) == (2, 0, 4)
 
 
 def test_a_hostile_text_stays_data_and_cannot_decide_about_another(server):

@@ -49,6 +49,10 @@ class ModelServer(Provider):
 class _JudgingHandler(Handler):
     server: ModelServer
 
+    def end_headers(self) -> None:
+        self.send_header("retry-after-ms", "1")
+        super().end_headers()
+
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         question = json.loads(self.prompt(body))

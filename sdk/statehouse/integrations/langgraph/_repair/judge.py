@@ -29,6 +29,7 @@ _TEXT_CHARS_MAX: Final = 20_000
 """A longer text stays unchecked. Shortening it could cut off the claim, and yield a false no."""
 _REPLY_TOKENS_MAX: Final = 4096
 """Leaves room for a model that reasons before it answers."""
+_RETRIES_MAX: Final = 5
 _TIMEOUT_S: Final = 60
 _ERRORS_IN_A_ROW_MAX: Final = 10
 """After so many, the key or the provider is probably at fault, and further calls are pointless."""
@@ -81,9 +82,11 @@ class ModelJudge:
 
     Args:
         model: A name for LangChain's `init_chat_model`, such as "openai:gpt-5", or a chat model.
-            A named model gets 60 seconds for a call, and does not retry it.
+            A named model gets 60 seconds for a request, which its client retries after a rate limit
+            or an outage.
         name: What `notice` and `summary` call a model that is passed as an object.
-        max_calls: The most calls that this judge makes in all. Further texts stay unchecked.
+        max_calls: The most calls that this judge makes in all, without their retries.
+            Further texts stay unchecked.
         max_concurrency: The most calls that run at once.
         progress: Called with a stage, the texts done and their total, like that of a trace.
 
@@ -255,9 +258,9 @@ def _resolve(name: str) -> Any:
     if not name:
         raise ValueError('the model\'s name is empty; give one such as "openai:gpt-5"')
     try:
-        # Without retries, `max_calls` bounds the requests that the provider gets.
+        # The provider's client honors Retry-After, and does not retry a rejected key.
         return init_chat_model(
-            name, timeout=_TIMEOUT_S, max_retries=0, max_tokens=_REPLY_TOKENS_MAX
+            name, timeout=_TIMEOUT_S, max_retries=_RETRIES_MAX, max_tokens=_REPLY_TOKENS_MAX
         )
     except Exception as error:
         raise ValueError(f"cannot use the model {name!r}, and nothing was sent: {error}") from error
