@@ -177,3 +177,27 @@ def test_errors_name_the_missing_permission(s3, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "read-only")
     with pytest.raises(ObjectStoreError, match="s3:PutObject"):
         upload(ObjectPath.from_url("s3://backups/limited/denied"), 1)
+
+
+def test_bucket_with_object_lock_takes_backups_and_erasures(s3):
+    skip_if("" if shutil.which("curl") else "curl is not installed")
+
+    def request(path, *options):
+        user = f"{s3['AWS_ACCESS_KEY_ID']}:{s3['AWS_SECRET_ACCESS_KEY']}"
+        signing = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", user]
+        signing += ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
+        command = ["curl", "-fsS", "--noproxy", "*", *signing, *options, s3["AWS_ENDPOINT"] + path]
+        return subprocess.check_output(command, text=True)
+
+    request("/locked", "-X", "PUT", "-H", "x-amz-bucket-object-lock-enabled: true")
+    rule = "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>"
+    lock = f"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}"
+    request("/locked?object-lock=", "-X", "PUT", "-d", f"{lock}</ObjectLockConfiguration>")
+    for size_mib in (1, 40):
+        path = ObjectPath.from_url(f"s3://locked/prod//{size_mib}")
+        upload(path, size_mib)
+        with Reader(path) as reader:
+            assert sum(reader.check()) == size_mib * MIB
+    ObjectPath.from_url("s3://locked/prod/erasures").child("1").write_bytes(b"line")
+    for name in ("1", "erasures/1"):
+        assert "COMPLIANCE" in request(f"/locked/prod/{name}", "--head")

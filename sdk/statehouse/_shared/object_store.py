@@ -7,10 +7,13 @@ contain access keys and signed URLs, so errors keep only the HTTP status and the
 from __future__ import annotations
 
 import io
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, Any, Final, cast
+from datetime import timedelta
+from functools import partial
+from typing import IO, Any, Final, TypeVar, cast
 
 from statehouse._shared.extras import requires_extra
 
@@ -22,17 +25,25 @@ _READ_AHEAD_BYTES: Final = 1024
 """tarfile reads the byte before each header and then the header; one request serves both."""
 _TAIL_BYTES: Final = 4096
 """This many trailing bytes identify a backup, because they hold the checksum of its manifest."""
-_CLIENT_OPTIONS: Final[Any] = {
-    # The default of 30 s is too short to send a part over a slow link.
-    "timeout": "10m",
-    # Takes effect only if the operator configures an http:// endpoint.
-    "allow_http": True,
-}
+_SMALL_BYTES_MAX: Final = 1024 * 1024
+_SMALL_TIMEOUT: Final = timedelta(seconds=30)
+_LARGE_TIMEOUT: Final = timedelta(minutes=10)
+"""Enough to send a part over a slow link."""
+_RETRY_PERIOD: Final = timedelta(minutes=4)
+"""Added to a request's timeout. A retry keeps its signature, which S3 accepts for 15 minutes."""
+_EXTRA_SLASHES: Final = re.compile(r"(?<=[^:/])[\r\n]*(/[\r\n]*)+")
+"""A job appends `/NAME` to a prefix, which may have been pasted with a slash or a line break."""
+_SETTINGS_PREFIXES: Final = ("AWS_", "GOOGLE_", "AZURE_")
+_BUSY: Final = re.compile(r"status code: (5\d\d|429)")
+_RESERVATION_SUFFIX: Final = ".reserved"
 _READ: Final = "s3:GetObject; without s3:ListBucket, a missing object is reported like this too"
 _WRITE: Final = "s3:PutObject"
 _NON_SECRET_DETAILS: Final = re.compile(
     r"status code: (\d{3}[A-Za-z ]*)|<Code>([A-Za-z]+)</Code>|(error sending request|timed out)"
 )
+
+
+Result = TypeVar("Result")
 
 
 class ObjectStoreError(OSError):
@@ -43,17 +54,78 @@ class AccessDeniedError(ObjectStoreError):
     """The store rejected the credentials, or they lack a permission."""
 
 
+class Bucket:
+    """obstore's clients for one bucket, since each has one timeout and one policy for retries.
+
+    Args:
+        url: Such as "s3://backups".
+        connect: Returns a client with this timeout, which retries for minutes if told to.
+    """
+
+    def __init__(self, url: str, connect: Callable[[timedelta, bool], Any]) -> None:
+        self.url = url
+        self._first = connect(_SMALL_TIMEOUT, False)
+        self._small = connect(_SMALL_TIMEOUT, True)
+        self.large = connect(_LARGE_TIMEOUT, True)
+        self._has_answered = False
+
+    def request(self, send: Callable[[Any], Result], size_bytes: int = 0) -> Result:
+        """Call `send` with the client that suits a request of this size."""
+        if size_bytes > _SMALL_BYTES_MAX:
+            return send(self.large)
+        if self._has_answered:
+            return send(self._small)
+        # A wrong endpoint must fail within seconds, and not after minutes of retries.
+        self._has_answered = True
+        try:
+            return send(self._first)
+        except Exception as error:
+            self._has_answered = "error sending request" not in str(error)
+            if not _BUSY.search(str(error)):
+                raise
+        return send(self._small)
+
+
+def _connect(url: str, timeout: timedelta, is_patient: bool) -> Any:
+    from obstore.store import from_url
+
+    # allow_http takes effect only if the operator configures an http:// endpoint.
+    options: dict[str, Any] = {"client_options": {"timeout": timeout, "allow_http": True}}
+    if is_patient:
+        options["retry_config"] = {
+            "max_retries": 1000,
+            "retry_timeout": timeout + _RETRY_PERIOD,
+            "backoff": {
+                "init_backoff": timedelta(seconds=0.1),
+                "max_backoff": timedelta(seconds=15),
+                "base": 2,
+            },
+        }
+    if url.startswith("s3:"):
+        options["checksum_algorithm"] = "SHA256"  # Object Lock refuses an upload without one.
+    return from_url(url, **options)
+
+
+def _strip_settings() -> None:
+    """Drop the whitespace around the variables that obstore reads, as a secret's final newline."""
+    environment = os.environ  # noqa: TID251  # obstore reads the process's own.
+    for name, value in list(environment.items()):
+        if name.startswith(_SETTINGS_PREFIXES):
+            environment[name] = value.strip()
+
+
 class ObjectPath:
     """An object in a bucket, with the methods of `Path` that reading a backup needs."""
 
-    def __init__(self, bucket: str, key: str, store: Any) -> None:
-        self._bucket, self._key, self._store = bucket, key, store
+    def __init__(self, bucket: Bucket, key: str) -> None:
+        self._bucket, self._key = bucket, key
         self._prefix, self.name = key[: key.rfind("/") + 1], key.rpartition("/")[2]
-        self.parent = f"{bucket}/{self._prefix}"
+        self.parent = f"{bucket.url}/{self._prefix}"
 
     @classmethod
     def from_url(cls, url: str) -> ObjectPath:
         """Parse a URL. Raises ObjectStoreError or MissingDependencyError."""
+        url = _EXTRA_SLASHES.sub("/", url.strip())
         match = _URL.fullmatch(url)
         if match is None:
             raise ObjectStoreError(
@@ -62,32 +134,33 @@ class ObjectPath:
                 "a pipe for other kinds of storage"
             )
         with requires_extra("object-store"):
-            from obstore.store import from_url
+            import obstore  # noqa: F401
+        _strip_settings()
         with _redact_errors(f"cannot open {url}"):
-            store = from_url(match["bucket"], client_options=_CLIENT_OPTIONS)
-        return cls(match["bucket"], match["key"], store)
+            bucket = Bucket(match["bucket"], partial(_connect, match["bucket"]))
+        return cls(bucket, match["key"])
 
     def __str__(self) -> str:
-        return f"{self._bucket}/{self._key}"
+        return f"{self._bucket.url}/{self._key}"
 
     def with_name(self, name: str) -> ObjectPath:
         """Return the object with this name under the same prefix."""
-        return ObjectPath(self._bucket, self._prefix + name, self._store)
+        return ObjectPath(self._bucket, self._prefix + name)
 
     def child(self, name: str) -> ObjectPath:
         """Return the object with this name, taking this path as a directory."""
-        return ObjectPath(self._bucket, f"{self._key}/{name}", self._store)
+        return ObjectPath(self._bucket, f"{self._key}/{name}")
 
     def list_names(self) -> list[str]:
         """Return the names of the objects under this path."""
         with _redact_errors(f"cannot list {self}", "s3:ListBucket"):
-            paths = [entry["path"] for page in self._store.list(self._key) for entry in page]
-        return [path.removeprefix(f"{self._key}/") for path in paths]
+            entries = self._bucket.request(lambda store: store.list(self._key).collect())
+        return [entry["path"].removeprefix(f"{self._key}/") for entry in entries]
 
     def write_bytes(self, data: bytes) -> None:
         """Create or replace the object, atomically."""
         with _redact_errors(f"cannot upload {self}", _WRITE):
-            self._store.put(self._key, data)
+            self._bucket.request(lambda store: store.put(self._key, data), len(data))
 
     def exists(self) -> bool | None:
         """Return whether the object exists, or None if the credentials may not find out.
@@ -97,7 +170,7 @@ class ObjectPath:
         """
         with suppress(AccessDeniedError), _redact_errors(f"cannot look up {self}", _READ):
             try:
-                self._store.head(self._key)
+                self._size_bytes()
             except FileNotFoundError:
                 return False
             return True
@@ -106,8 +179,8 @@ class ObjectPath:
     def open(self, _mode: str = "rb") -> IO[bytes]:
         """Open the object for reading. Each read is at most one request."""
         with _redact_errors(f"cannot read {self}", _READ):
-            size_bytes = self._store.head(self._key)["size"]
-        return cast("IO[bytes]", _Download(self._store, self._key, size_bytes, str(self)))
+            size_bytes = self._size_bytes()
+        return cast("IO[bytes]", _Download(self._bucket, self._key, size_bytes, str(self)))
 
     @contextmanager
     def upload(self) -> Iterator[IO[bytes]]:
@@ -116,7 +189,10 @@ class ObjectPath:
 
         with _redact_errors(f"cannot upload {self}", _WRITE):
             writer = open_writer(
-                self._store, self._key, buffer_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
+                self._bucket.large,
+                self._key,
+                buffer_size=_PART_BYTES,
+                max_concurrency=_CONCURRENT_PARTS,
             )
         upload = _Upload(writer, str(self))
         # Not `with writer`, which completes the upload after an exception too.
@@ -134,15 +210,31 @@ class ObjectPath:
             if file.read(len(upload.tail) + 1) != upload.tail:
                 raise ObjectStoreError(f"another process has replaced {self}; verify it")
 
-    def _reserve(self) -> None:
-        """Create an empty object unless one exists, which needs no permission to read.
+    def _size_bytes(self) -> int:
+        return int(self._bucket.request(lambda store: store.head(self._key))["size"])
 
-        obstore cannot make the completion of a multipart upload conditional.
+    def _reserve(self) -> None:
+        """Claim the name, which needs no permission to read.
+
+        obstore cannot make the completion of a multipart upload conditional. So the name gets an
+        empty object first. Keys that may only create could not replace that object, but neither
+        can they replace a backup. A separate marker tells the two kinds of keys apart.
         """
+        may_be_create_only = not self._bucket.url.startswith("s3:")
+        if may_be_create_only:
+            marker = self.with_name(self.name + _RESERVATION_SUFFIX)
+            self._create_empty(marker._key)
+            try:
+                marker.write_bytes(b"")
+            except AccessDeniedError:
+                return
+        self._create_empty(self._key)
+
+    def _create_empty(self, key: str) -> None:
         from obstore.exceptions import AlreadyExistsError
 
         with _redact_errors(f"cannot upload {self}", _WRITE), suppress(AlreadyExistsError):
-            self._store.put(self._key, b"", mode="create")
+            self._bucket.request(lambda store: store.put(key, b"", mode="create"))
             return
         raise ObjectStoreError(
             f"{self} exists and was not replaced, because later backups may need it: choose "
@@ -151,8 +243,8 @@ class ObjectPath:
 
 
 class _Download(io.RawIOBase):
-    def __init__(self, store: Any, key: str, size_bytes: int, url: str) -> None:
-        self._store, self._key, self._size_bytes, self._url = store, key, size_bytes, url
+    def __init__(self, bucket: Bucket, key: str, size_bytes: int, url: str) -> None:
+        self._bucket, self._key, self._size_bytes, self._url = bucket, key, size_bytes, url
         self._offset = 0
         self._buffer, self._buffer_offset = b"", 0
 
@@ -176,8 +268,10 @@ class _Download(io.RawIOBase):
 
     def _fetch(self, start: int, end: int) -> None:
         with _redact_errors(f"cannot read {self._url}", _READ):
-            self._buffer = bytes(self._store.get_range(self._key, start=start, end=end))
-        self._buffer_offset = start
+            data = self._bucket.request(
+                lambda store: store.get_range(self._key, start=start, end=end), end - start
+            )
+        self._buffer, self._buffer_offset = bytes(data), start
 
 
 class _Upload(io.RawIOBase):

@@ -15,10 +15,14 @@ from obstore.store import MemoryStore
 from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
-from statehouse._shared.object_store import ObjectPath
+from statehouse._shared.object_store import Bucket, ObjectPath
 from statehouse_platform import IS_POSIX
 
 NOW = datetime(2031, 5, 1, tzinfo=UTC)
+
+
+def bucket_of(store):
+    return Bucket("s3://bucket", lambda *_: store)
 
 
 def export(after, through, *commits, cluster_id="a"):
@@ -102,7 +106,7 @@ def test_empty_file_is_not_taken_for_no_erasures(tmp_path):
 
 
 def test_objects_that_others_include_are_not_read():
-    log = ObjectPath("s3://bucket", "prod/erasures", MemoryStore())
+    log = ObjectPath(bucket_of(MemoryStore()), "prod/erasures")
     needed = [export(0, 8, 2, 5), export(0, 1, cluster_id="b"), export(6, 9), export(9, 9)]
     for each in (export(0, 3, 2), export(3, 6, 5), *needed):
         erasure_log.append(log, each, pytest.fail)
@@ -111,7 +115,7 @@ def test_objects_that_others_include_are_not_read():
 
 def test_a_lost_object_with_the_last_erasures_leaves_a_gap():
     store = MemoryStore()
-    log = ObjectPath("s3://bucket", "erasures", store)
+    log = ObjectPath(bucket_of(store), "erasures")
     for each in (export(0, 3, 2), export(3, 6, 5)):
         erasure_log.append(log, each, pytest.fail)
     store.delete(f"erasures/a-{3:012}-{6:012}.json")

@@ -5,13 +5,16 @@ import os
 import pytest
 from obstore.store import MemoryStore
 from statehouse._shared.backup_format import Manifest, Reader, Writer
-from statehouse._shared.object_store import ObjectPath, ObjectStoreError
+from statehouse._shared.object_store import Bucket, ObjectPath, ObjectStoreError
 
 from tests.unit.sdk.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 
 SST_COUNT = 50
 SST_BYTES = 5000
-BUCKET_AND_KEY = "s3://bucket", "backup"
+
+
+def backup_in(store):
+    return ObjectPath(Bucket("s3://bucket", lambda *_: store), "backup")
 
 
 @pytest.fixture
@@ -38,12 +41,12 @@ def upload(path):
 
 
 def test_upload_is_confirmed_with_one_read(ranges):
-    upload(ObjectPath(*BUCKET_AND_KEY, MemoryStore()))
+    upload(backup_in(MemoryStore()))
     assert len(ranges) == 1
 
 
 def test_opening_takes_one_request_per_table(ranges):
-    path = ObjectPath(*BUCKET_AND_KEY, MemoryStore())
+    path = backup_in(MemoryStore())
     upload(path)
     with Reader(path) as reader:
         assert len(ranges) < SST_COUNT + 10
@@ -52,7 +55,7 @@ def test_opening_takes_one_request_per_table(ranges):
 
 def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
     store, other_store = MemoryStore(), MemoryStore()
-    upload(ObjectPath(*BUCKET_AND_KEY, other_store))
+    upload(backup_in(other_store))
     open_object = ObjectPath.open
 
     def replace_and_open(path):
@@ -61,7 +64,7 @@ def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
 
     monkeypatch.setattr(ObjectPath, "open", replace_and_open)
     with pytest.raises(ObjectStoreError, match="another process has replaced"):
-        upload(ObjectPath(*BUCKET_AND_KEY, store))
+        upload(backup_in(store))
 
 
 def test_error_explains_a_trailing_slash():
