@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from statehouse._values import converter, embedding
+from statehouse._values.numbers import exact_float
 from statehouse.errors import InvalidRequestError, InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import (
     ATTACHMENT_BYTES_MAX,
@@ -91,10 +92,14 @@ def parse_json(text: str) -> JsonValue:
     """Parse JSON text that a user entered.
 
     Raises:
-        ValueError: It is not valid JSON, or an object has a duplicate key.
+        ValueError: It is not valid JSON, an object has a duplicate key, or a number would be
+            rounded (InexactNumberError).
     """
     value: JsonValue = json.loads(
-        text, object_pairs_hook=_without_duplicates, parse_constant=_reject_constant
+        text,
+        object_pairs_hook=_without_duplicates,
+        parse_constant=_reject_constant,
+        parse_float=exact_float,
     )
     return value
 
