@@ -15,7 +15,7 @@ from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import locate
 from statehouse._shared.ca import CAError, CertificateAuthority
-from statehouse._shared.command_line import TEXT_OR_EMPTY, Command
+from statehouse._shared.command_line import TEXT_OR_EMPTY, Command, PastedOption, UserPath
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.extras import MissingDependencyError
 from statehouse._shared.progress import progress
@@ -64,7 +64,8 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option(
         "--config",
         "file",
-        type=click.Path(dir_okay=False, path_type=Path),
+        type=UserPath(dir_okay=False, path_type=Path),
+        cls=PastedOption,
         envvar="STATEHOUSE_CONFIG",
         help="TOML configuration file, with the keys of --print-config. [STATEHOUSE_CONFIG]",
     )(command)
@@ -192,7 +193,7 @@ def _read_erasures(erasures: str | None) -> list[ErasureExport]:
 @click.option(
     "--from",
     "source",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=UserPath(exists=True, file_okay=False, path_type=Path),
     required=True,
     help="Data directory of a stopped member. It is not modified.",
 )

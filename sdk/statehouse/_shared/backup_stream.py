@@ -6,6 +6,7 @@ newest comes first, a truncated stream cannot be mistaken for an older, complete
 
 from __future__ import annotations
 
+import os
 import sys
 import tarfile
 from collections.abc import Callable, Iterator
@@ -60,7 +61,7 @@ def locate(text: str) -> Location:
         return Pipe()
     if "://" in text:
         return ObjectPath.from_url(text)
-    path = Path(text)
+    path = Path(os.path.expanduser(text))
     return Pipe(path) if path.is_fifo() else path
 
 

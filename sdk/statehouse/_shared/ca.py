@@ -24,7 +24,7 @@ from typing import Final
 
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse._shared import x509
+from statehouse._shared import text_files, x509
 from statehouse._shared.x509 import KeyPair
 
 FIRST_ADMIN: Final = "first-admin"
@@ -45,8 +45,8 @@ class CertificateAuthority:
         self._days = days
         try:
             key, self._trusted_pem = (
-                (directory / "ca.key").read_bytes(),
-                (directory / "ca.crt").read_bytes(),
+                _read(directory / "ca.key").encode(),
+                _read(directory / "ca.crt").encode(),
             )
             trusted_pairs = [
                 KeyPair(certificate, key) for certificate in x509.split(self._trusted_pem)
@@ -125,7 +125,7 @@ class CertificateAuthority:
     def add_node(self, name: str, hosts: Sequence[str]) -> None:
         """Issue a node certificate and add the node to the endpoints of future credentials."""
         self.issue_node(name, hosts)
-        url = (self.directory / "url").read_text("utf-8")
+        url = _read(self.directory / "url").strip()
         endpoint = f"{_url_host(hosts[0])}:{url.rpartition(':')[2]}"
         if endpoint not in url.split(","):
             _write(self.directory / "url", f"{url},{endpoint}".encode())
@@ -155,7 +155,7 @@ class CertificateAuthority:
         pair = self._issue(f"user/{name}", [])
         token = token or self._token_of(name)
         texts = {"ca": self._trusted_pem, "certificate": pair.certificate, "key": pair.key}
-        url = (self.directory / "url").read_text("utf-8")
+        url = _read(self.directory / "url").strip()
         expires_at = self._now + timedelta(days=self._days)
         lines = [f"# Credentials of {name}, valid until {expires_at:%Y-%m-%d}. Keep secret."]
         lines.append(f'url = "{url}"')
@@ -174,7 +174,7 @@ class CertificateAuthority:
                     f"{path} is missing, so the hosts of {name} are unknown: reissue it with "
                     f"`cert node {name}=HOST`, or delete the directory if the node was removed"
                 )
-            self.issue_node(name, x509.subject_hosts(path.read_bytes()))
+            self.issue_node(name, x509.subject_hosts(_read(path).encode()))
 
     def renew_all(self) -> list[str]:
         """Renew the certificates of all nodes and users, and return their names."""
@@ -212,7 +212,7 @@ class CertificateAuthority:
 
     def _token_of(self, name: str) -> str:
         file = self.directory / f"{name}.toml"
-        return str(tomllib.loads(file.read_text("utf-8")).get("token", "")) if file.exists() else ""
+        return str(tomllib.loads(_read(file)).get("token", "")) if file.exists() else ""
 
     def _issue(self, owner: str, hosts: Sequence[str]) -> KeyPair:
         expired_at = x509.not_after(self._pair.certificate)
@@ -226,6 +226,13 @@ class CertificateAuthority:
         if not self.is_rotating:
             return pair
         return KeyPair(pair.certificate + (self.directory / "vouched.crt").read_bytes(), pair.key)
+
+
+def _read(path: Path) -> str:
+    try:
+        return text_files.read_text(path)
+    except text_files.NotUtf8Error as error:
+        raise CAError(str(error)) from None
 
 
 def _write(path: Path, data: bytes, *, secret: bool = False) -> None:

@@ -7,10 +7,11 @@ and click would take the second option for the reason. With quotes, it is an emp
 So every empty value is refused, unless the parameter's type is a `MayBeEmpty`.
 """
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -30,6 +31,22 @@ class _TextOrEmpty(MayBeEmpty, click.types.StringParamType):
 
 
 TEXT_OR_EMPTY: Final = _TextOrEmpty()
+
+
+class UserPath(click.Path):
+    """A path in which `~` is the home directory. A shell leaves it in `--file=~/x`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand the path before it is checked."""
+        return super().convert(os.path.expanduser(value), param, ctx)
+
+
+class PastedOption(click.Option):
+    """An option whose environment variable may have whitespace around it, as a secret often has."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """Return the variable's value without that whitespace."""
+        return (super().resolve_envvar_value(ctx) or "").strip() or None
 
 
 class Command(click.Command):

@@ -23,6 +23,7 @@ import io
 import os
 import re
 import shutil
+from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -34,6 +35,7 @@ import msgspec
 from statehouse_platform import IS_POSIX
 from statehouse_platform.files import lock, sync, sync_directory
 
+from statehouse._shared import text_files
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import Location, Pipe
 from statehouse._shared.erasure_export import ErasureExport
@@ -301,18 +303,32 @@ def _each_line(file: IO[bytes], name: str) -> Iterator[_Line | None]:
     offset = file.seek(0)
     for number, text in enumerate(file, 1):
         try:
-            if text.strip():
-                yield _parse_line(text.removesuffix(b"\n"), number, offset)
+            # The checksum covers bytes. In joined logs, any line can have a byte order mark.
+            content = text.removeprefix(BOM_UTF8)
+            if content.strip():
+                start = offset + len(text) - len(content)
+                yield _parse_line(content.removesuffix(b"\n"), number, start)
         except _LaterFormatError as error:
             raise BackupError(
                 f"line {number} of {name} has format {error}, but this release reads "
                 f"{_FORMAT}; nothing was changed. Use the release that wrote it, or a later one"
             ) from None
         except ValueError as error:
+            if number == 1:
+                _require_utf8(text, name)
             if text.endswith(b"\n") or not _is_interrupted_write(text):
                 raise _damage_error(name, number, str(error)) from None
             yield None
         offset += len(text)
+
+
+def _require_utf8(first_line: bytes, name: str) -> None:
+    if first_line.startswith(_LINE_START):
+        return  # It is damaged, or was cut off inside a character.
+    try:
+        text_files.decode(first_line, name)
+    except text_files.NotUtf8Error as error:
+        raise BackupError(f"{error}. Nothing was changed") from None
 
 
 class _LaterFormatError(ValueError):

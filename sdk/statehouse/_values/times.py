@@ -21,6 +21,7 @@ SECONDS_PER_UNIT: Final = {
 _UNIX_TIMES_S: Final = range(1_420_070_400, 4_102_444_800)
 """The years 2015 to 2099. That leaves out 1000000000 and 9999999999, which stand for "no end"."""
 _DURATION_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
+_LONE_CAPITAL_M: Final = re.compile(r"[0-9] *M(?![A-Za-z])")
 
 
 def time_in(text: str, now: datetime) -> datetime | None:
@@ -55,6 +56,10 @@ def unix_time_in(number: int) -> datetime | None:
 
 def _seconds(text: str) -> float:
     """Parse a duration such as "90s", "1h30m" or "2 days"."""
+    if _LONE_CAPITAL_M.search(text):
+        raise InvalidRequestError(
+            f"M in {text!r} could mean months or minutes; write min for minutes, or count in days"
+        )
     parts = _DURATION_PART.findall(text.lower())
     if _DURATION_PART.sub("", text.lower()) or not all(
         unit in SECONDS_PER_UNIT for _, unit in parts

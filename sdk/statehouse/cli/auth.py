@@ -13,6 +13,8 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
+from statehouse._shared import text_files
+from statehouse._shared.command_line import UserPath
 from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse._values.times import SECONDS_PER_UNIT
 from statehouse.cli import output
@@ -177,7 +179,7 @@ def token() -> None:
 @click.option(
     "-f",
     "--file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="Credentials file to create. Defaults to USER.toml.",
 )
 @reason_option
@@ -256,12 +258,12 @@ def revoke_token(settings: Settings, token_id: str) -> None:
 def unrevoked_token_hint(settings: Settings, file: Path) -> str:
     """Explain how to revoke the token in a credentials file; return "" if it has no valid one."""
     try:
-        secret = tomllib.loads(file.read_text("utf-8")).get("token")
+        secret = tomllib.loads(text_files.read_text(file)).get("token")
     except (OSError, ValueError, RecursionError):  # not a credentials file
         return ""
     if not secret:
         return ""
-    digest = sha256(str(secret).encode()).hexdigest()
+    digest = sha256(str(secret).strip().encode()).hexdigest()
     for user in settings.client.auth.describe().users:
         for token in user.tokens:
             if token.digest == digest:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from statehouse._shared.command_line import Group
+from statehouse._shared import text_files
+from statehouse._shared.command_line import Group, UserPath
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.cli import output
 from statehouse.cli.auth import unrevoked_token_hint
@@ -33,7 +34,7 @@ _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 directory_option = click.option(
     "--certs-dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     default=Path("certs"),
     show_default=True,
     help="Directory that holds the CA and the certificates it has issued.",
@@ -206,21 +207,21 @@ def revoke(
     connections are closed within a second. After revoking a node's certificate, issue a new one.
     """
     if earlier:
-        _revoke_earlier(settings, Path(certificate), owner, undo)
+        _revoke_earlier(settings, Path(certificate).expanduser(), owner, undo)
         return
     if owner:
         raise click.UsageError("--owner requires --earlier")
     try:
         serial = _serial(certificate)
     except click.ClickException as error:
-        hint = unrevoked_token_hint(settings, Path(certificate))
+        hint = unrevoked_token_hint(settings, Path(certificate).expanduser())
         raise click.ClickException(f"{error.message}. {hint}" if hint else error.message) from None
     auth = settings.client.auth
     change = auth.unrevoke_certificate if undo else auth.revoke_certificate
     commit_ts = change(serial, **settings.metadata)
     state = "is valid again" if undo else "is revoked"
     settings.show({"serial": serial, "commit_ts": commit_ts}, f"certificate {serial} {state}")
-    if not undo and (hint := unrevoked_token_hint(settings, Path(certificate))):
+    if not undo and (hint := unrevoked_token_hint(settings, Path(certificate).expanduser())):
         output.note(hint)
 
 
@@ -228,7 +229,9 @@ def _revoke_earlier(settings: Settings, file: Path, owner: str | None, undo: boo
     with _certificate_errors(file):
         from statehouse._shared import x509
 
-        named_owner, not_before = x509.leaf_owner_and_not_before(file.read_bytes())
+        named_owner, not_before = x509.leaf_owner_and_not_before(
+            text_files.read_text(file).encode()
+        )
     owner = owner or named_owner
     if not owner:
         raise click.UsageError(f"{file} does not name its owner; add --owner user/NAME")
@@ -245,14 +248,14 @@ def _revoke_earlier(settings: Settings, file: Path, owner: str | None, undo: boo
 
 def _serial(certificate: str) -> str:
     """Return the serial number of a certificate given as a file or as a serial number."""
-    file = Path(certificate)
+    file = Path(certificate).expanduser()
     # Names such as ada and db1 are valid hexadecimal: a typo must not pass for a serial number.
     if not file.is_file() and re.fullmatch("[0-9a-fA-F:]{8,}", certificate):
         return certificate
     with _certificate_errors(file):
         from statehouse._shared import x509
 
-        return x509.leaf_serial(file.read_bytes())
+        return x509.leaf_serial(text_files.read_text(file).encode())
 
 
 @contextmanager
@@ -267,6 +270,8 @@ def _certificate_errors(file: Path) -> Iterator[None]:
             yield
     except MissingDependencyError as error:
         raise click.ClickException(f"{error}; or pass the serial number") from None
+    except text_files.NotUtf8Error as error:
+        raise click.ClickException(str(error)) from None
     except ValueError:
         raise click.ClickException(
             f"{file} contains no user or node certificate; use `token revoke` for a token and "

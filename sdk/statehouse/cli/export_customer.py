@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from statehouse._shared.command_line import UserPath
 from statehouse._values.formatting import one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
@@ -21,7 +22,7 @@ from statehouse.forgetting._results import ExportReport, Item
 @thread_filter_options
 @click.option(
     "--file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     required=True,
     help="Write the copy here, as JSON Lines that only you can read. It replaces an existing file.",
 )

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 from statehouse_platform import unix_socket
 
-from statehouse._shared.command_line import Command
+from statehouse._shared.command_line import Command, UserPath
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, connection_options
 
@@ -15,7 +15,7 @@ from statehouse.cli.settings import Settings, connection_options
 @click.option(
     "--socket",
     "path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     required=True,
     help="Unix socket to listen on. Only your user can connect to it.",
 )

@@ -49,7 +49,9 @@ class Database:
     ) -> None:
         self._search_cache_bytes = search_cache_bytes
         self._url, self._credentials, self._timeout_s = url, credentials, timeout_s
-        settings = config.resolve(url, None, timeout_s, environment, credentials)
+        settings = config.resolve(
+            url, config.DEFAULT_NAMESPACE, timeout_s, environment, credentials
+        )
         self.is_embedded = settings.directory is not None
         self.endpoints = () if self.is_embedded else settings.endpoints
         self.has_credentials = settings.credentials is not None
@@ -57,7 +59,7 @@ class Database:
         self.has_users = has_ca and not self.is_embedded
         self._environment = environment
         self._health_client: AsyncStatehouse | None = None
-        self._given_token = environment.get("STATEHOUSE_SERVE_TOKEN", "")
+        self._given_token = environment.get("STATEHOUSE_SERVE_TOKEN", "").strip()
         needs_token = not (self.has_users or self._given_token)
         self.new_token = secrets.token_urlsafe(24) if needs_token else ""
 
@@ -137,7 +139,12 @@ class Database:
     def _cluster(self) -> tuple[tuple[str, ...], str]:
         """Return the nodes and the CA as a new caller's client finds them. The CA can rotate."""
         settings = config.resolve(
-            self._url, None, self._timeout_s, self._environment, self._credentials, token="unused"
+            self._url,
+            config.DEFAULT_NAMESPACE,
+            self._timeout_s,
+            self._environment,
+            self._credentials,
+            token="unused",
         )
         return settings.endpoints, settings.credentials.ca if settings.credentials else ""
 
