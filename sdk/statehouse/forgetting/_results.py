@@ -67,6 +67,13 @@ class Report(Model):
             running turn may still record an erased memory that is not named after the customer.
         trimmed: If retention has trimmed anything, says in words that this was not searched, and
             when it leaves the nodes' files. Otherwise empty.
+        note_count: How many commits of `selected` would lose their note, which is their `actor`,
+            `reason` and `extra`. Here and below, a commit counts once for each item that it wrote.
+        shared_note_count: How many of those also wrote another item, or a value that stays.
+        denied_note_count: How many notes of `erased` and `selected` stay, because their commit also
+            wrote another namespace, or an agent that the caller may not erase.
+        old_note_count: How many stay because they are from before feature level 7. A note that
+            stays is a problem only if it has a text of `check=`.
     """
 
     problems: tuple[str, ...]
@@ -85,6 +92,10 @@ class Report(Model):
     recorded_requests: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     trimmed: str = ""
+    note_count: int = 0
+    shared_note_count: int = 0
+    denied_note_count: int = 0
+    old_note_count: int = 0
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -177,6 +188,7 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
         recorded_requests=report.requests.threads,
         warnings=tuple(report.warnings),
         trimmed=report.trimmed_summary,
+        **report.notes._asdict(),
     )
 
 

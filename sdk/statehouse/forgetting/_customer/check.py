@@ -26,9 +26,11 @@ from statehouse.forgetting._customer.model import (
     batched,
     only_thread_in,
 )
+from statehouse.forgetting._customer.notes import WHY_A_NOTE_STAYS
 from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
-from statehouse.models.text_matches import TextMatches, TextPlace, Unsearchable
+from statehouse.models.attributes import ATTRIBUTES_KEY
+from statehouse.models.text_matches import TextMatch, TextMatches, TextPlace, Unsearchable
 
 _NUMBER: Final = re.compile(r"e*[0-9][0-9e]*")
 """What the node takes for a part of a number, such as `1.5e3` without its punctuation."""
@@ -40,7 +42,10 @@ _PLACE_DESCRIPTIONS: Final = {
     "agent": "its name",
     "key": "the name of a key",
     "record": "a label or another system record",
-    "commit": "the reason or other metadata of a commit",
+    "commit": "metadata of a commit that no erasure removes",
+}
+_NOTE_DESCRIPTIONS: Final = WHY_A_NOTE_STAYS | {
+    "erasable": "the reason, actor or extra of a commit"
 }
 
 
@@ -53,23 +58,37 @@ class Occurrence:
         place: Which part has the text.
         text_number: Which text it is, counted from 1.
         is_inherited: Whether the agent is a fork that only reads this from an ancestor.
+        note: As in `TextMatch`.
+        commit_ts: The commit of a note.
+        written: What the commit of an erasable note wrote. Erasing any of it erases the note.
     """
 
     address: Address
     place: TextPlace
     text_number: int
     is_inherited: bool
+    note: str = ""
+    commit_ts: int = 0
+    written: frozenset[Address] = frozenset()
 
     @property
     def is_erasable(self) -> bool:
-        """False for names, system records and the metadata of commits, which an erasure leaves."""
-        return self.place in ("value", "attachment", "attributes")
+        """False for names, system records and some metadata of commits, which an erasure leaves."""
+        return self.place in ("value", "attachment", "attributes") or self.note == "erasable"
 
     def is_covered_by(self, coverage: Coverage) -> bool:
         """Return whether it is at an address that some items cover."""
         if self.place == "attributes":
             return only_thread_in(self.address.agent_id) in coverage
-        return self.address in coverage
+        return self.address in coverage or any(address in coverage for address in self.written)
+
+    def is_leftover_of(self, items: Iterable[Item]) -> bool:
+        """Return whether it is a note that goes when the erasures of some items are repeated."""
+        return self.note == "erasable" and any(
+            self.commit_ts < item.erased_before and self.is_covered_by(Coverage([item]))
+            for item in items
+            if item.has_leftover_notes
+        )
 
 
 @dataclass(slots=True)
@@ -167,9 +186,11 @@ class _Reader:
 
     async def update(self, earlier: SearchResult, erased: Collection[Address]) -> None:
         """Search what may have changed since an earlier result, and take over the rest."""
-        places = set()
+        places, notes = set(), []
         for occurrence in earlier.occurrences:
-            if occurrence.is_erasable:
+            if occurrence.note in ("erasable", "denied"):  # Another user may have erased either.
+                notes.append(occurrence)
+            elif occurrence.is_erasable:
                 places.add(_memory_or_agent(occurrence.address))
             else:
                 self.result.occurrences.add(occurrence)
@@ -192,6 +213,8 @@ class _Reader:
         for agent_id, keys in keys_by_agent.items():
             for batch in batched(keys, SEARCH_AGENTS_MAX):
                 await self.read(agent_ids=[agent_id], keys=batch, commits=False)
+        for batch in batched({note.address.agent_id for note in notes}, SEARCH_AGENTS_MAX):
+            await self.read(agent_ids=batch, after_ts=min(note.commit_ts for note in notes) - 1)
         await self.read(after_ts=earlier.through, prefer_follower=True)
 
     async def read(self, **scope: Any) -> None:
@@ -208,15 +231,36 @@ class _Reader:
         self.result.is_limited |= page.is_limited
         for version in page.unsearchable:
             self.result.add_unsearchable(version)
+        # A commit is listed once for each agent that it wrote.
+        written_by_commit: defaultdict[int, set[Address]] = defaultdict(set)
         for match in page.matches:
-            for index in match.texts:
-                occurrence = Occurrence(
-                    address=Address(match.agent_id, key=match.key),
-                    place=match.place,
-                    text_number=first_text_number + index,
-                    is_inherited=match.is_inherited,
-                )
-                self.result.occurrences.add(occurrence)
+            if match.note == "erasable":
+                written_by_commit[match.commit_ts].update(_written_in(match))
+        for match in page.matches:
+            occurrence = Occurrence(
+                address=Address(match.agent_id, key=match.key),
+                place=match.place,
+                text_number=0,
+                is_inherited=match.is_inherited,
+                note=match.note,
+                commit_ts=match.commit_ts if match.note else 0,
+            )
+            if match.note == "erasable":
+                # A proposal needs only one of the keys. Attributes are erased with their agent.
+                address = _written_in(match)[0].widened()
+                written = frozenset(written_by_commit[match.commit_ts])
+                occurrence = replace(occurrence, address=address, written=written)
+            for number in (first_text_number + index for index in match.texts):
+                self.result.occurrences.add(replace(occurrence, text_number=number))
+
+
+def _written_in(note: TextMatch) -> list[Address]:
+    """Return what a note's commit wrote in one agent: its keys, and then its attributes."""
+    agent_id = note.agent_id
+    addresses = [Address(agent_id, key=key) for key in note.written_keys if key != ATTRIBUTES_KEY]
+    if ATTRIBUTES_KEY in note.written_keys:
+        addresses.append(only_thread_in(agent_id))
+    return addresses or [Address(agent_id)]
 
 
 def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Check:
@@ -250,6 +294,7 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
             encrypted_count += 1
             unsearched.add(_memory_or_agent(address))
 
+    notes = {occurrence.note for occurrence in result.occurrences}
     return Check(
         findings=tuple(finding_of(address, remaining[address]) for address in sorted(remaining)),
         unsearched=tuple(_name_of(address) for address in sorted(unsearched)),
@@ -257,6 +302,7 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
         embedded=embedded_count,
         is_limited=result.is_limited,
         is_in_selection=is_in_selection,
+        in_lasting_notes=tuple(why for note, why in WHY_A_NOTE_STAYS.items() if note in notes),
     )
 
 
@@ -266,6 +312,8 @@ def finding_of(address: Address, occurrences: Iterable[Occurrence]) -> Finding:
     for occurrence in occurrences:
         if occurrence.place == "value" and occurrence.address.is_in_requests:
             places.add("a recorded model request")
+        elif occurrence.note in _NOTE_DESCRIPTIONS:
+            places.add(_NOTE_DESCRIPTIONS[occurrence.note])
         else:
             places.add(_PLACE_DESCRIPTIONS.get(occurrence.place, occurrence.place))
         text_numbers.add(occurrence.text_number)

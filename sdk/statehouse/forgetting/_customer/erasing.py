@@ -18,7 +18,7 @@ If the operator has confirmed a preview, a memory loses only the versions up to 
 """
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -126,6 +126,13 @@ class Eraser:
                 if isinstance(error, OutcomeUnknownError):
                     self._attempt.in_doubt.append(item)
         return []
+
+    async def erase_leftover_notes(self, items: Iterable[Item]) -> None:
+        """Repeat the erasures that had to leave notes. They spare what was written since."""
+        for item in items:
+            if item.has_leftover_notes:
+                arguments = item.address.erase_scope() | self._metadata
+                await self._client.erase(**arguments, before=item.erased_before, timeout=0)
 
     async def _erase_with_forks(self, item: Item, examined_at: int, erased: set[Address]) -> None:
         """Erase an item, except at the addresses in `erased`: a fork may be an item of its own."""

@@ -13,6 +13,7 @@ from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError
+from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
@@ -28,7 +29,7 @@ ItemState = Literal["selected", "erased", "proposed", "shared", "kept", "failed"
 GapKind = Literal["no-user", "lost-link", "unsearched"]
 
 LIMITS: Final = (
-    "This covers one namespace. Names, reasons, backups, and text that your application copied"
+    "This covers one namespace. Names, backups, and text that your application copied"
     " elsewhere or still holds are not erased."
 )
 RUNNING_TURNS: Final = (
@@ -338,6 +339,8 @@ class Item:
         key_count: The keys that have a value at some point in history, also in those forks.
         is_shared: Whether it is someone else's too, and so needs or has a decision of its own.
         other_writers: For a proposed memory, the other customers whose runs wrote it.
+        notes: What an erasure would do to the notes of its commits, also in its forks.
+        erased_before: If it is erased, the commit before which it is.
     """
 
     kind: ItemKind
@@ -349,6 +352,8 @@ class Item:
     key_count: int = 0
     is_shared: bool = False
     other_writers: tuple[User, ...] = ()
+    notes: NoteCounts = field(default_factory=NoteCounts)
+    erased_before: int = 0
 
     @property
     def name(self) -> str:
@@ -371,6 +376,11 @@ class Item:
     def is_memory_namespace(self) -> bool:
         """Whether it stands for many memories."""
         return self.kind == "memory" and not self.address.key
+
+    @property
+    def has_leftover_notes(self) -> bool:
+        """Whether it was erased by a user who had to leave notes that this one may erase."""
+        return self.state == "erased" and bool(self.erased_before and self.notes.note_count)
 
     def contains(self, other: Address) -> bool:
         """Return whether erasing this item, with its forks, erases an address too."""
@@ -520,6 +530,7 @@ class Check(Model):
         is_in_selection: In a preview, whether a text is in what would be erased. Such places are
             no `findings`.
         is_trimmed: Whether retention has trimmed any history, which cannot be searched.
+        in_lasting_notes: The kinds of notes that have a text and cannot be erased, in words.
     """
 
     findings: tuple[Finding, ...]
@@ -529,6 +540,7 @@ class Check(Model):
     is_limited: bool
     is_in_selection: bool = False
     is_trimmed: bool = False
+    in_lasting_notes: tuple[str, ...] = ()
 
     @property
     def summary(self) -> str:
@@ -643,6 +655,14 @@ class Report:
         return groups
 
     @property
+    def notes(self) -> NoteCounts:
+        """The notes that are yet to be erased, and those of selected or erased items that stay."""
+        items = self.having("selected", "erased")
+        # A fork may be an item of its own too.
+        in_forks = {item.address.in_agent(fork) for item in items for fork in item.forks}
+        return NoteCounts.total(item.notes for item in items if item.address not in in_forks)
+
+    @property
     def accepted_gaps(self) -> list[Gap]:
         """The gaps that the operator has accepted."""
         return [gap for gap in self.gaps if self.request.accepts(gap)]
@@ -744,6 +764,7 @@ class Report:
             problems.append(f"the disks of {', '.join(self.waiting)} are not yet purged")
         if self.check and self.check.findings:
             problems.append("a checked text remains")
+            problems += [f"a checked text is in {why}" for why in self.check.in_lasting_notes]
         for gap in self.open_gaps:
             if gap.kind in self.request.accept:
                 accepted_count = self.request.accept[gap.kind]
@@ -794,6 +815,7 @@ class Report:
         document["written_by_others"] = list(self.written_by_others)
         document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
+        document |= self.notes._asdict()
         document["trimmed"] = self.trimmed_summary
         document["waiting"] = list(self.waiting)
         document["warnings"] = self.warnings

@@ -45,6 +45,7 @@ from statehouse.forgetting._customer.model import (
     requests_of,
     user_conditions,
 )
+from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations._base.deletion import PENDING
 from statehouse.integrations._base.memory_files import MEMORY_FILES
@@ -342,6 +343,7 @@ class Planner:
             item,
             forks=tuple(fork.agent for fork in dry_run.forks),
             key_count=_key_count(dry_run),
+            notes=NoteCounts.of(dry_run),
         )
         why_shared = await self._why_shared(item, dry_run)
         to_erase, own_keys = await self._without_own_keys(item, dry_run)
@@ -355,7 +357,7 @@ class Planner:
         elif why_shared and not (is_accepted or self._request.include_shared):
             item = replace(item, state="shared", why=why_shared, is_shared=True)
         else:
-            if item.key_count:
+            if item.key_count or to_erase.notes.note_count:
                 item = replace(to_erase, state="selected")
             else:
                 item = replace(item, state="erased", why="")
@@ -391,7 +393,14 @@ class Planner:
         # A fork from before the thread began has nothing of it.
         forks = tuple([fork for fork in item.forks if await self._is_langgraph_thread(fork)])
         item = replace(item, address=only_thread_in(item.address.agent_id), forks=forks)
+        item = replace(item, notes=await self._notes_of(item))
         return item, [each for each in proposals if each.address.agent_id in item.agent_ids]
+
+    async def _notes_of(self, item: Item) -> NoteCounts:
+        try:
+            return NoteCounts.of(await self._dry_run(item))
+        except NotFoundError:  # The thread has attributes, but never had a key.
+            return NoteCounts()
 
     async def _is_langgraph_thread(self, agent_id: str) -> bool:
         return (await self._threads.history_of(agent_id)).is_langgraph_thread
@@ -477,6 +486,7 @@ class Planner:
             dry_run = replace(dry_run, remaining=other_copies)
 
         why = "what was written there since is not erased" if was_written_again else ""
+        item = replace(item, notes=NoteCounts.of(dry_run), erased_before=erasure.commit_ts)
         self._items[address] = replace(item, state="erased", why=why)
         self._propose_copies(item, dry_run)
 
@@ -597,6 +607,8 @@ class Planner:
         for occurrence in occurrences:
             # What a fork inherits is found in its ancestor too, and is erased there.
             if not occurrence.is_erasable or occurrence.is_inherited:
+                continue
+            if occurrence.is_leftover_of(self._items.values()):
                 continue
             # The requests of a thread that is kept can still be erased.
             if occurrence.is_covered_by(

@@ -308,6 +308,7 @@ class Procedure:
         finally:
             self._erased += job.attempt.erased_items + job.attempt.in_doubt
             await eraser.release_claims()
+        await eraser.erase_leftover_notes(plan.items)
 
     # -- Recorded requests -------------------------------------------------------------------------
 
@@ -365,7 +366,10 @@ class Procedure:
         plan = _add_requests(job.report, job.report.requests)
         assume_erased = selected + [requests_of(thread) for thread in plan.requests.threads]
         plan = _without_proposals_of(plan, assume_erased)
-        plan = _add_check(plan, job.found, assume_erased=assume_erased)
+        remaining = {each for each in job.found.occurrences if not each.is_leftover_of(plan.items)}
+        plan = _add_check(
+            plan, replace(job.found, occurrences=remaining), assume_erased=assume_erased
+        )
         job.report = await add_gaps(self._client, plan, progress)
 
     async def _wait_for_disks(
