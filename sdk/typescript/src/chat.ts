@@ -2,14 +2,16 @@
 import { clientOf, type Statehouse } from "./client.js";
 import { invalidRequest } from "./errors.js";
 import { checkedLimit, PAGE_SIZE } from "./listing.js";
-import { type Bookmark, type ChatCommit, ChatStep, type StepOptions } from "./step.js";
-import type { CallOptions, ClientOptions, Target } from "./transport.js";
+import { CLIENT_NAMES, checkOptions, WRITE_CALL_NAMES } from "./option-names.js";
+import { textOfId } from "./selection.js";
+import { type Bookmark, type ChatCommit, ChatStep, STEP_NAMES, type StepOptions } from "./step.js";
+import type { CallOptions, ClientOptions, Target, WriteCallOptions } from "./transport.js";
 import { ChatTurn, type TurnOptions } from "./turn.js";
 
 /** The settings of a chat. Those of a client are allowed only with a target. */
 export interface ChatOptions extends ClientOptions {
   /** Attributes by which the console finds the chat, such as `{ user_id: "ben" }`. */
-  metadata?: Record<string, string | number | boolean> | undefined;
+  metadata?: Record<string, string | number | boolean | bigint | { toJSON(): string }> | undefined;
   /** Tags by which the console finds the chat. They replace its earlier tags, and nothing else. */
   tags?: string[] | undefined;
   /** Whether `delete` also erases the messages from history, and removes the chat's forks. */
@@ -60,12 +62,19 @@ export class Chat<Message extends object = Record<string, unknown>> {
     if (typeof id !== "string" || !id) {
       throw invalidRequest(`a chat's id must be a non-empty string, not ${JSON.stringify(id)}`);
     }
-    for (const [name, value] of Object.entries(options.metadata ?? {})) {
+    const { metadata, tags: _tags, eraseOnDelete: _erase, ...clientOptions } = options;
+    checkOptions("Chat", options, {
+      ...CLIENT_NAMES,
+      metadata: true,
+      tags: true,
+      eraseOnDelete: true,
+    });
+    for (const [name, value] of Object.entries(metadata ?? {})) {
       // Left out, it would hide the chat from a request to forget its user.
       if (value === undefined) throw invalidRequest(`the chat's metadata ${name} is undefined`);
     }
     this.id = id;
-    this.client = clientOf(target, options);
+    this.client = clientOf(target, clientOptions);
     this.#options = options;
     this.#ownsClient = this.client !== target;
   }
@@ -113,8 +122,13 @@ export class Chat<Message extends object = Record<string, unknown>> {
 
   /** Begin a step: messages, with what was read and written to produce them, in one commit. */
   step(options: StepOptions = {}): ChatStep<Message> {
-    const { metadata, tags } = this.#options;
-    return new ChatStep(this.client, { chat_id: this.id, metadata, tags }, options, this.#bookmark);
+    checkOptions("an append or a step", options, STEP_NAMES);
+    const chat = {
+      chat_id: this.id,
+      metadata: metadataOf(this.#options),
+      tags: this.#options.tags,
+    };
+    return new ChatStep(this.client, chat, options, this.#bookmark);
   }
 
   /** Begin a call of the AI SDK's `generateText` or `streamText`. Each of its steps is a commit. */
@@ -123,7 +137,8 @@ export class Chat<Message extends object = Record<string, unknown>> {
   }
 
   /** Remove the chat, if it exists. What its steps wrote to other agents stays. */
-  async delete(options?: CallOptions): Promise<void> {
+  async delete(options: WriteCallOptions = {}): Promise<void> {
+    checkOptions("a chat's delete", options, WRITE_CALL_NAMES);
     const request = { chat_id: this.id, erase: this.#options.eraseOnDelete };
     await this.client.transport.call("chats/delete", request, options);
     this.#bookmark.position = null;
@@ -138,4 +153,10 @@ export class Chat<Message extends object = Record<string, unknown>> {
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }
+}
+
+function metadataOf({ metadata }: ChatOptions) {
+  if (!metadata) return undefined;
+  const entries = Object.entries(metadata).map(([name, value]) => [name, textOfId(value) ?? value]);
+  return Object.fromEntries(entries) as Record<string, string | number | boolean>;
 }

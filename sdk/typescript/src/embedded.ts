@@ -55,7 +55,6 @@ export function embeddedGateway(target: string): Gateways {
   gateway.users++;
   return {
     count: 1,
-    // Errors are created here: a gateway from before a reload has another `StatehouseError` class.
     async endpoint() {
       if (gateway.isRetired) {
         const problem = "it was moved or deleted while this client was open; create a new client";

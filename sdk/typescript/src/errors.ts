@@ -1,3 +1,5 @@
+import { brand } from "./brand.js";
+
 /** Whether a failed call changed anything. */
 export type Written = "no" | "unknown" | "yes";
 
@@ -80,6 +82,18 @@ export class OutcomeUnknownError extends StatehouseError {
     this.idempotencyKey = idempotencyKey;
   }
 }
+
+brand({
+  StatehouseError,
+  ConflictError,
+  ThreadDeletedError,
+  InvalidRequestError,
+  InvalidValueError,
+  NotFoundError,
+  PermissionDeniedError,
+  UnavailableError,
+  OutcomeUnknownError,
+});
 
 /** Return the message of anything that was thrown. */
 export function messageOf(error: unknown): string {

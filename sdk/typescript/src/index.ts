@@ -1,4 +1,3 @@
-/// <reference lib="esnext.disposable" preserve="true" />
 /**
  * The TypeScript client of Statehouse. LangGraph.js is in `@statehouse/client/langgraph`, and the
  * route for `useChat` in `@statehouse/client/ai-sdk`.
@@ -21,7 +20,20 @@ export {
 } from "./errors.js";
 export type { Json } from "./json.js";
 export type { Listing } from "./listing.js";
-export type * from "./options.js";
+export type {
+  ConversationOptions,
+  DiffOptions,
+  EraseOptions,
+  ExplainOptions,
+  ForkOptions,
+  GetOptions,
+  ImpactOptions,
+  KeyWriteOptions,
+  MergeOptions,
+  MergeStrategy,
+  ReplayOptions,
+  WatchOptions,
+} from "./options.js";
 export type {
   At,
   Entry,
@@ -61,3 +73,4 @@ export type {
   WriteCallOptions,
 } from "./transport.js";
 export type { ChatTurn, FinishedStep, StartingStep, TurnHooks, TurnOptions } from "./turn.js";
+export type { Watch } from "./watch.js";

@@ -2398,12 +2398,14 @@ export interface components {
          *
          *     It has one of: `text`, which is JSON; `items`, the JSON of each item of a list; or `data` with
          *     the serializer's `kind`. Send a list that grows as `items`, so that it is stored incrementally.
+         *     `is_buffer` marks data of the kind `bytes` that was a `Buffer` of Node.js.
          */
         SerializedValue: {
             text?: string;
             items?: string[];
             data?: string;
             kind?: string;
+            is_buffer?: boolean;
         };
         /**
          * PendingWrite
@@ -2596,6 +2598,9 @@ export interface components {
         /**
          * PutWritesRequest
          * @description The writes of a task that the checkpoint started.
+         *
+         *     Send `run_metadata` and `run_tags` until the thread is known to have a checkpoint. Otherwise a
+         *     thread whose first checkpoint fails has no user.
          */
         PutWritesRequest: {
             thread_id: string;
@@ -2603,6 +2608,12 @@ export interface components {
             checkpoint_ns?: string;
             checkpoint_id: string;
             task: components["schemas"]["TaskResult"];
+            /** @default {} */
+            run_metadata?: {
+                [key: string]: string | number | boolean;
+            };
+            /** @default [] */
+            run_tags?: string[];
             inputs?: components["schemas"]["StepInputs"];
             /** @default null */
             position?: components["schemas"]["ThreadPosition"] | null;

@@ -1,4 +1,5 @@
 /** The options of the client's methods. */
+import { type Names, WRITE_NAMES } from "./option-names.js";
 import type { At, ReadOptions, Receipt, WriteOptions } from "./records.js";
 import type { CallOptions } from "./transport.js";
 
@@ -15,6 +16,12 @@ export interface KeyWriteOptions extends WriteOptions {
   /** The receipts of the records that led to this write, for `explain` and `impact`. */
   reads?: readonly (Receipt | undefined)[] | undefined;
 }
+
+export const KEY_WRITE_NAMES: Names<KeyWriteOptions> = {
+  ...WRITE_NAMES,
+  ifVersion: true,
+  reads: true,
+};
 
 /** The options of `replay`. Both ends are inclusive. */
 export interface ReplayOptions extends CallOptions {
@@ -38,7 +45,7 @@ export interface ReplayOptions extends CallOptions {
 export interface WatchOptions extends CallOptions {
   /** Only operations on keys with this prefix. */
   prefix?: string;
-  /** Start after this commit; 0 is the beginning. Defaults to when the first connection opens. */
+  /** Start after this commit; 0 is the beginning. Defaults to the call of `watch`. */
   after?: number | undefined;
 }
 
@@ -85,6 +92,8 @@ export interface ForkOptions extends WriteOptions {
   at?: At | undefined;
 }
 
+export const FORK_NAMES: Names<ForkOptions> = { ...WRITE_NAMES, at: true };
+
 /** How to resolve a key that both agents changed. */
 export type MergeStrategy = "source" | "target" | "union" | "error";
 
@@ -98,6 +107,14 @@ export interface MergeOptions extends WriteOptions {
   /** Only report what would be written, and the conflicts. */
   dryRun?: boolean | undefined;
 }
+
+export const MERGE_NAMES: Names<MergeOptions> = {
+  ...WRITE_NAMES,
+  strategy: true,
+  prefix: true,
+  sourceAt: true,
+  dryRun: true,
+};
 
 /** The options of `erase`. Set exactly one of `key`, `prefix` and `everything`. */
 export interface EraseOptions extends WriteOptions {
@@ -115,3 +132,15 @@ export interface EraseOptions extends WriteOptions {
   /** Only report what would be erased, and what would remain. */
   dryRun?: boolean | undefined;
 }
+
+export const ERASE_NAMES: Names<EraseOptions> = {
+  ...WRITE_NAMES,
+  key: true,
+  prefix: true,
+  partialNames: true,
+  everything: true,
+  before: true,
+  forks: true,
+  remove: true,
+  dryRun: true,
+};

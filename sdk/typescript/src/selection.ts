@@ -13,6 +13,14 @@ export function idOf(value: unknown, name: string): string {
   throw invalidRequest(`${name} must be a string or a number, not ${kindOf(value)}`);
 }
 
+/** Return the text of a bigint, or of an id object such as MongoDB's, whose JSON is a string. */
+export function textOfId(value: unknown): string | undefined {
+  if (typeof value === "bigint") return String(value);
+  const { toJSON } = (value ?? {}) as { toJSON?: unknown };
+  const json: unknown = typeof toJSON === "function" ? toJSON.call(value) : undefined;
+  return typeof json === "string" ? json : undefined;
+}
+
 /** Return an option that narrows a selection. It may be left out, but not be `undefined` or null. */
 export function selector<Options extends object, Name extends keyof Options & string>(
   options: Options,
@@ -38,7 +46,8 @@ export function filterOf(filter: unknown): string {
   });
 }
 
-function kindOf(value: unknown): string {
+/** Describe a wrong value for an error, without quoting any text. */
+export function kindOf(value: unknown): string {
   if (value == null || typeof value === "number") return String(value);
   return Array.isArray(value) ? "a list" : `a value of the type ${typeof value}`;
 }

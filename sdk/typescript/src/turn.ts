@@ -11,10 +11,12 @@
  * throws. So a failed commit is reported in the ways that remain: see `ChatTurn`.
  */
 import { invalidRequest } from "./errors.js";
+import { checkOptions, type NoOptions } from "./option-names.js";
 import type { SearchHit, SearchRange, StateRecord, Value, ValueOptions } from "./records.js";
 import {
   bytesAsText,
   type ChatStep,
+  STEP_NAMES,
   type StepCondition,
   type StepOptions,
   type StepState,
@@ -29,6 +31,8 @@ export interface TurnOptions extends Omit<StepOptions, "idempotencyKey" | "repla
   /** Called if a step cannot be stored. Defaults to `console.error`. */
   onError?: ((error: unknown) => void) | undefined;
 }
+
+const { idempotencyKey: _key, replaces: _replaces, ...SHARED_NAMES } = STEP_NAMES;
 
 /** What a turn needs of the argument of the AI SDK's `prepareStep`. */
 export interface StartingStep {
@@ -101,9 +105,11 @@ export class ChatTurn implements StepState {
     options: TurnOptions,
     write: StepWriter = writerAfter(options.after),
   ) {
-    const runId = options.runId ?? crypto.randomUUID();
+    checkOptions("turn", options, { ...SHARED_NAMES, onError: true });
+    const { onError: _, runId, ...shared } = options;
+    const stepOptions = { ...shared, runId: runId ?? crypto.randomUUID() };
     // The signal ends the model's work. A step that has finished is still stored.
-    this.#begin = () => begin({ ...options, runId, signal: undefined, idempotencyKey: undefined });
+    this.#begin = () => begin({ ...stepOptions, signal: undefined });
     this.#write = write;
     this.#options = options;
     this.#cancellation = new Cancellation(options.signal);
@@ -125,7 +131,8 @@ export class ChatTurn implements StepState {
    * Commit the question or the approval that begins the turn. It gets the turn's run id, by which
    * it keeps its answer if turns overlap.
    */
-  async append(messages: readonly object[]): Promise<void> {
+  async append(messages: readonly object[], options: NoOptions = {}): Promise<void> {
+    checkOptions("a turn's append", options, {});
     await this.#enqueue(() => this.#commit(messages));
     this.#currentStep();
   }

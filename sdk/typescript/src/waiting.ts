@@ -20,6 +20,14 @@ export function sleep(delayMs: number, signal?: AbortSignal): Promise<void> {
   return abortable(elapsed, signal).finally(() => clearTimeout(timer));
 }
 
+// Taken now, so that an application's fake timers do not hold back its writes.
+const defer = globalThis.setImmediate ?? globalThis.setTimeout;
+
+/** Wait for the next turn of the event loop, and so for all promises that need no I/O. */
+export function nextTurn(): Promise<void> {
+  return new Promise((resolve) => defer(() => resolve()));
+}
+
 /** Return the pause after a number of failures: exponential from 25 to 500 ms, with jitter. */
 export function backoffMs(failures: number): number {
   return Math.min(25 * 2 ** failures, 500) * (0.5 + Math.random() / 2);

@@ -148,6 +148,43 @@ describe("watch", () => {
     await events.return();
   });
 
+  test("delivers this client's next commit, also after an outage", async () => {
+    const outage = () => Promise.reject(new Error("the connection was reset"));
+    const client = connect({ fetch: withFaults(outage, outage) });
+    await connect({ namespace: client.namespace }).put("a", "k", "before");
+    const events = client.watch("a");
+    await client.put("a", "k", "after");
+    expect((await events.next()).value?.operations).toMatchObject([{ value: "after" }]);
+    await events.return();
+  });
+
+  test("once awaited, delivers every client's next commit", async () => {
+    const writer = connect();
+    const events = await connect({ namespace: writer.namespace }).watch("a");
+    await writer.put("a", "k", "after");
+    expect((await events.next()).value?.operations).toMatchObject([{ value: "after" }]);
+    await events.return();
+  });
+
+  test("one that a gateway has no room for fails, and holds back no write", async () => {
+    const full = { reason: "Overloaded", detail: "too many watches", written: "no" };
+    const client = connect({ fetch: withFaults(async () => Response.json(full, { status: 429 })) });
+    const events = client.watch("a");
+    expect((await client.put("a", "k", 1)).version).toBe(1);
+    await expect(events.next()).rejects.toThrow("too many watches");
+  });
+
+  test("a write that waits for one keeps its own deadline, and close ends the wait", async () => {
+    const client = connect({ fetch: () => Promise.reject(new Error("the connection was reset")) });
+    const events = client.watch("a");
+    await expect(client.put("a", "k", 1, { timeoutMs: 50 })).rejects.toMatchObject({
+      name: "UnavailableError",
+      written: "no",
+    });
+    await client.close();
+    await expect(events.next()).rejects.toMatchObject({ reason: "Closed" });
+  });
+
   test("moves to another gateway when its own is killed", async () => {
     const writer = connect();
     const other = await startGateway(gateway.directory, gateway.token);

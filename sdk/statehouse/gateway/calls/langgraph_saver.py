@@ -40,25 +40,34 @@ JsonText = Annotated[str, msgspec.Meta(description="A JSON object, as text.")]
 _NULL: Final = Serialized("null", b"")
 """Stored as in Python, which needs no chunk. Every edge writes this value."""
 
+_BUFFER: Final = "bytearray"
+"""The stored kind of a `Buffer`. Python reads it as bytes too."""
+
 
 class SerializedValue(Body):
     """What the application's serializer produced. The gateway never parses it.
 
     It has one of: `text`, which is JSON; `items`, the JSON of each item of a list; or `data` with
     the serializer's `kind`. Send a list that grows as `items`, so that it is stored incrementally.
+    `is_buffer` marks data of the kind `bytes` that was a `Buffer` of Node.js.
     """
 
     text: str | UnsetType = UNSET
     items: list[str] | UnsetType = UNSET
     data: bytes | UnsetType = UNSET
     kind: Annotated[str, msgspec.Meta(max_length=100)] | UnsetType = UNSET
+    is_buffer: bool | UnsetType = UNSET
 
     def raw(self) -> RawValue:
+        if self.is_buffer is True and self.kind != "bytes":
+            raise InvalidRequestError("`is_buffer` needs the `kind` 'bytes'")
         match self.text, self.items, self.data, self.kind:
             case str(text), UnsetType(), UnsetType(), UnsetType():
                 return _NULL if text == "null" else Serialized("json", text.encode())
             case UnsetType(), list(items), UnsetType(), UnsetType():
                 return _raw_items(items)
+            case UnsetType(), UnsetType(), bytes(data), "bytes" if self.is_buffer is True:
+                return Serialized(_BUFFER, data)
             case UnsetType(), UnsetType(), bytes(data), str(kind):
                 return Serialized(kind if kind == "bytes" else JAVASCRIPT_KINDS + kind, data)
         raise InvalidRequestError("a value needs either `text`, or `items`, or `data` and `kind`")
@@ -69,6 +78,8 @@ class SerializedValue(Body):
             return cls(items=[item.data.decode() for item in value])
         if value.kind in ("json", _NULL.kind):
             return cls(text=value.data.decode() or "null")
+        if value.kind == _BUFFER:
+            return cls(data=value.data, kind="bytes", is_buffer=True)
         return cls(data=value.data, kind=value.kind.removeprefix(JAVASCRIPT_KINDS))
 
 
@@ -289,10 +300,16 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
 
 
 class PutWritesRequest(CheckpointAddress, kw_only=True):
-    """The writes of a task that the checkpoint started."""
+    """The writes of a task that the checkpoint started.
+
+    Send `run_metadata` and `run_tags` until the thread is known to have a checkpoint. Otherwise a
+    thread whose first checkpoint fails has no user.
+    """
 
     checkpoint_id: Name
     task: TaskResult
+    run_metadata: dict[str, str | int | float | bool] = msgspec.field(default_factory=dict)
+    run_tags: list[str] = msgspec.field(default_factory=list)
     inputs: StepInputs = msgspec.field(default_factory=StepInputs)
     position: ThreadPosition | None = None
     sources: RunSources = msgspec.field(default_factory=RunSources)
@@ -311,7 +328,9 @@ async def put_writes(caller: Caller, request: PutWritesRequest) -> Done:
     task = request.task.raw()
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     saver = _saver_of_run(caller, request)
-    await saver.store_writes(request.config(), task, inputs, caller.idempotency_key)
+    config = request.config()
+    config["metadata"], config["tags"] = request.run_metadata, request.run_tags
+    await saver.store_writes(config, task, inputs, caller.idempotency_key)
     return Done()
 
 

@@ -20,6 +20,7 @@ import {
   PermissionDeniedError,
   ThreadDeletedError,
 } from "../errors.js";
+import { textOfId } from "../selection.js";
 import type { StepState } from "../step.js";
 import { asSent } from "../turn.js";
 import { Refusal, type Submission, submissionIn } from "./browser.js";
@@ -33,7 +34,7 @@ const CHANGES_PER_COMMIT = 1000;
 const NOT_YOURS = "This chat belongs to another user, or to none.";
 
 /** The id of a user. The number 7 and the string "7" are the same user. */
-export type UserId = string | number;
+export type UserId = string | number | bigint | { toJSON(): string };
 
 /** A request that the model is about to answer. */
 export interface ChatRequest {
@@ -210,11 +211,12 @@ function refuseInvalid(error: unknown): never {
   throw error instanceof InvalidRequestError ? new Refusal(400, error.message) : error;
 }
 
-function checkedUser(user: unknown): string {
+function checkedUser(given: unknown): string {
+  const user = textOfId(given) ?? given;
   if (typeof user === "string" && user.includes("\0")) {
     throw invalidRequest("a user must not contain NUL");
   }
   if (typeof user === "string" ? user !== "" : Number.isFinite(user)) return String(user);
   const kind = typeof user === "string" || typeof user === "number" ? `"${user}"` : typeof user;
-  throw invalidRequest(`a user must be a non-empty string or a number, not ${kind}`);
+  throw invalidRequest(`a user must be a non-empty string, a number or an id object, not ${kind}`);
 }

@@ -9,8 +9,8 @@ import type { RunnableConfig } from "@langchain/core/runnables";
 import { AsyncLocalStorageProviderSingleton } from "@langchain/core/singletons";
 import { AsyncBatchedStore, type Operation } from "@langchain/langgraph-checkpoint";
 import type { Schemas } from "../transport.js";
+import { labelsOf } from "./labels.js";
 import { hasOurSaver, hasSaver, type Run, runOf, type Task, taskOf } from "./provenance.js";
-import { labelsOf } from "./saver.js";
 
 /** The step that is calling the store. Outside a graph, it records nothing. */
 export class CallingStep {
@@ -82,8 +82,9 @@ const isHooked = hook(AsyncBatchedStore.prototype as unknown as Queue);
 /** Hook the CommonJS build of the queue too, if the application has loaded it with `require`. */
 export function hookCommonJsQueue(): void {
   try {
-    const require = process.getBuiltinModule("node:module").createRequire(import.meta.url);
-    const loaded = require.cache[require.resolve("@langchain/langgraph-checkpoint")];
+    // Not named `require`, which the CommonJS build needs for `import.meta.url`.
+    const load = process.getBuiltinModule("node:module").createRequire(import.meta.url);
+    const loaded = load.cache[load.resolve("@langchain/langgraph-checkpoint")];
     if (loaded) hook(loaded.exports.AsyncBatchedStore.prototype);
   } catch {
     // A bundle or an edge runtime has only one build. Otherwise, `callingSteps` warns.

@@ -6,6 +6,7 @@
  * flight, and then for one turn of the event loop. No call returns before its own data is durable.
  */
 import type { Schemas } from "../transport.js";
+import { nextTurn } from "../waiting.js";
 
 type TaskResult = Schemas["TaskResult"];
 
@@ -37,7 +38,7 @@ export class GroupCommit {
     }
   }
 
-  /** Wait for the writes that an aborted run left in flight, so that its nodes do not run again. */
+  /** Send the results of a graph's finished tasks now, and wait until they are stored. */
   async waitForWrites(threadId: string, graph: string): Promise<void> {
     this.#puts.get(threadId)?.end();
     await Promise.allSettled(this.#writes.get(graph) ?? []);
@@ -106,13 +107,6 @@ export class GroupCommit {
 
 function lengthOf({ writes }: TaskResult): number {
   return writes.reduce((sum, { value }) => sum + (value.text ?? value.data ?? "").length, 0);
-}
-
-// Taken now, so that an application's fake timers do not hold back its writes.
-const defer = globalThis.setImmediate ?? globalThis.setTimeout;
-
-function nextTurn(): Promise<void> {
-  return new Promise((resolve) => defer(() => resolve()));
 }
 
 function add<T>(sets: Map<string, Set<T>>, key: string, item: T): void {

@@ -100,6 +100,8 @@ interface PendingTask {
 
 /** One invocation of a graph, with its subgraphs. */
 export class Run {
+  /** Whether its thread is known to have a checkpoint, which has recorded the thread's user. */
+  hasCheckpoint = false;
   readonly #pending = new Map<string, PendingTask>();
   /** The reads of work that outlived its task. Only that work's own writes record them. */
   readonly #backgroundReads = new Map<string, Reads>();
@@ -253,8 +255,8 @@ function link(to: Link["to"], graph: string, checkpointId: string): Link {
 
 // -- Finding a run ------------------------------------------------------------------------------
 
-/** A symbol is copied with the rest of a config, but never serialized. */
-const RUN = Symbol("statehouse.run");
+/** A symbol is copied with the rest of a config, but never serialized. Both builds share it. */
+const RUN = Symbol.for("statehouse.run");
 type Carrier = { [RUN]?: Run } | undefined;
 
 const savers = new WeakSet<object>();
@@ -311,6 +313,13 @@ function callerOf(
 export function taskOf({ configurable = {} }: RunnableConfig): Task | undefined {
   const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = configurable;
   return id && checkpoint_map ? new Task(id, checkpoint_ns, checkpoint_map) : undefined;
+}
+
+/** Return whether a config belongs to a run that was aborted, cancelled or timed out. */
+export function isAborted({ signal, configurable }: RunnableConfig): boolean {
+  // A graph that a node invokes without the node's config stops on these, not on its own signal.
+  const { externalAbortSignal, timeoutAbortSignal } = configurable?.__pregel_abort_signals ?? {};
+  return Boolean(signal?.aborted || externalAbortSignal?.aborted || timeoutAbortSignal?.aborted);
 }
 
 /** Return what `putWrites` must send. Call it before the first `await`, to keep LangGraph's order. */

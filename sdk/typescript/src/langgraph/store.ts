@@ -11,6 +11,7 @@ import {
 import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
+import { CLIENT_NAMES, checkOptions, type NoOptions } from "../option-names.js";
 import { filterOf, idOf, selector } from "../selection.js";
 import type { ClientOptions, Schemas, Target } from "../transport.js";
 import { WriteKey } from "../write-key.js";
@@ -58,6 +59,13 @@ export class StatehouseStore extends BaseStore {
     checkVersions();
     hookCommonJsQueue();
     const { index, ttl = {}, eraseOnDelete = false, ...clientOptions } = options;
+    checkOptions("StatehouseStore", options, {
+      ...CLIENT_NAMES,
+      index: true,
+      ttl: true,
+      eraseOnDelete: true,
+    });
+    checkOptions("a store's ttl", ttl, { defaultTtl: true, refreshOnRead: true });
     this.#index = index && new StoreIndex(index);
     this.#ttl = ttl;
     this.#eraseOnDelete = eraseOnDelete;
@@ -80,6 +88,12 @@ export class StatehouseStore extends BaseStore {
   ): Promise<void> {
     validateNamespace(namespace);
     await this.batch<[ExpiringPut]>([{ namespace, key, value, index, options }]);
+  }
+
+  /** Delete an item. Only the store's `eraseOnDelete` also erases it. */
+  override async delete(namespace: string[], key: string, options: NoOptions = {}): Promise<void> {
+    checkOptions("a store's delete", options, {});
+    return super.delete(namespace, key);
   }
 
   /** List the namespaces that have items. A `prefix` or `suffix` must not be `undefined`. */
@@ -180,6 +194,7 @@ export class StatehouseStore extends BaseStore {
     if (!("value" in operation)) return { op: "get", namespace, key, refresh_ttl };
     const { value, index = null, options } = operation as ExpiringPut;
     if (value === undefined) throw invalidRequest("the value is undefined; nothing was written");
+    checkOptions("a store's put", options ?? {}, { ttl: true });
     const ttl = options?.ttl === undefined ? this.#ttl.defaultTtl : options.ttl;
     return {
       op: "put",

@@ -3,6 +3,7 @@ import type { SerializerProtocol } from "@langchain/langgraph-checkpoint";
 import { InvalidValueError } from "../errors.js";
 import { fromBase64, toBase64 } from "../json.js";
 import type { RequestOf, Schemas } from "../transport.js";
+import { asBuffer, isBuffer, withBuffers } from "./buffers.js";
 
 export type SerializedValue = Schemas["SerializedValue"];
 
@@ -44,7 +45,9 @@ export class Codec {
     }
     // Another serializer may call its ciphertext JSON. As `data`, it does not count as searchable.
     const isJson = text !== undefined && (this.#isDefault || parsesAsJson(text));
-    return isJson ? { text } : { kind, data: toBase64(bytes) };
+    if (isJson) return { text };
+    const is_buffer = kind === "bytes" && isBuffer(value);
+    return { kind, data: toBase64(bytes), ...(is_buffer && { is_buffer }) };
   }
 
   /** Serialize channels. A list is split into its items, so that it is stored incrementally. */
@@ -57,10 +60,15 @@ export class Codec {
     return new Map(await Promise.all(channels.map(dump)));
   }
 
-  load({ text, items, kind = "json", data = "" }: SerializedValue): Promise<unknown> {
+  async load(value: SerializedValue): Promise<unknown> {
+    const { text, items, kind = "json", data = "", is_buffer } = value;
     const json = items ? `[${items.join(",")}]` : text;
-    if (json === undefined) return this.#serde.loadsTyped(kind, fromBase64(data));
-    return this.#serde.loadsTyped(kind, this.#isDefault ? json : new TextEncoder().encode(json));
+    if (json === undefined) {
+      const bytes = fromBase64(data);
+      return this.#serde.loadsTyped(kind, is_buffer ? asBuffer(bytes) : bytes);
+    }
+    if (!this.#isDefault) return this.#serde.loadsTyped(kind, new TextEncoder().encode(json));
+    return withBuffers(await this.#serde.loadsTyped(kind, json), json);
   }
 }
 
@@ -143,7 +151,8 @@ function commonLength(first: string[], second: string[]): number {
 }
 
 function isSameScalar(first: SerializedValue, second: SerializedValue): boolean {
-  return first.text === second.text && first.data === second.data && first.kind === second.kind;
+  const isSameType = first.kind === second.kind && first.is_buffer === second.is_buffer;
+  return isSameType && first.text === second.text && first.data === second.data;
 }
 
 /** Return the approximate memory that values hold. */

@@ -40,8 +40,9 @@ function tooOldPackage(): string | undefined {
 
 function installedVersion(name: string): string | undefined {
   try {
-    const require = process.getBuiltinModule("node:module").createRequire(import.meta.url);
-    return require(`${name}/package.json`).version;
+    // Not named `require`, which the CommonJS build needs for `import.meta.url`.
+    const load = process.getBuiltinModule("node:module").createRequire(import.meta.url);
+    return load(`${name}/package.json`).version;
   } catch {
     return undefined; // A bundle or an edge runtime has no packages to look at.
   }

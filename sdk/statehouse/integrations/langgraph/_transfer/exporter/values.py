@@ -38,6 +38,8 @@ def official(value: Serialized, is_javascript: bool) -> Serialized:
         return Serialized("json", value.data) if is_javascript else of_plain(json.loads(value.data))
     if is_javascript and value == _NULL:
         return Serialized("json", b"null")
+    if is_javascript and value.kind == "bytearray":  # A Buffer, as PostgresSaver returns all bytes.
+        return Serialized("bytes", value.data)
     return Serialized(value.kind.removeprefix(JAVASCRIPT_KINDS), value.data)
 
 

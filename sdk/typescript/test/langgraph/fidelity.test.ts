@@ -1,0 +1,96 @@
+/** What the saver keeps of a run's user, of its bytes and of its errors. */
+import { Annotation, START, StateGraph } from "@langchain/langgraph";
+import { expect, test } from "vitest";
+import { Chat, type Statehouse } from "../../src/index.js";
+import { StatehouseSaver } from "../../src/langgraph/index.js";
+import { connect, gateway, python } from "../helpers.js";
+
+const THREAD = { configurable: { thread_id: "t" } };
+
+function graphOf(client: Statehouse, node: () => object = () => ({})) {
+  return new StateGraph(Annotation.Root({ file: Annotation<any>() }))
+    .addNode("node", node)
+    .addEdge(START, "node")
+    .compile({ checkpointer: new StatehouseSaver(client) });
+}
+
+async function found(client: Statehouse, where: Record<string, string>): Promise<string[]> {
+  const { agents } = await client.transport.call("agents/find", { where });
+  return agents.map(({ agent_id }) => agent_id).sort();
+}
+
+test.each([
+  ["a bigint", 2n ** 70n],
+  ["an object with toJSON", { toJSON: () => String(2n ** 70n) }],
+  ["an object with toString", { toString: () => String(2n ** 70n) }],
+])("a user_id that is %s names the user", async (_, user_id) => {
+  const client = connect();
+  const graph = graphOf(client);
+  await graph.invoke({ file: 1 }, { configurable: { thread_id: "a" }, metadata: { user_id } });
+  await graph.invoke({ file: 1 }, { configurable: { thread_id: "b", user_id } });
+  expect(await found(client, { user_id: "1180591620717411303424" })).toEqual(["a", "b"]);
+});
+
+test.each([217n, { toJSON: () => "217" }])("so does that of a chat: %o", async (user_id) => {
+  const client = connect();
+  await new Chat("c", client, { metadata: { user_id } }).append([{ role: "user", content: "hi" }]);
+  expect(await found(client, { user_id: "217" })).toEqual(["chat/c"]);
+});
+
+test("other objects in a run's metadata are not stored", async () => {
+  const client = connect();
+  const metadata = { database: new URL("postgres://ada:hunter2@db/shop"), order_id: { n: 1 } };
+  await graphOf(client).invoke({ file: 1 }, { ...THREAD, metadata });
+  const { agents } = await client.transport.call("agents/find", {});
+  expect(agents).toHaveLength(1);
+  expect(JSON.stringify(agents)).not.toMatch(/hunter2|order_id/);
+});
+
+test("bytes come back with their type, alone or within other data", async () => {
+  const client = connect();
+  const [buffer, array] = [Buffer.from("hi"), new TextEncoder().encode("hi")];
+  const nested = { list: [buffer, array], map: new Map([[1, buffer]]), set: new Set([buffer]) };
+  const lookalikes = [JSON.stringify(buffer), { type: "Buffer", data: [256] }];
+  const graph = graphOf(client);
+  for (const file of [buffer, array, buffer, Buffer.alloc(0), [buffer], nested, lookalikes]) {
+    await graph.invoke({ file }, THREAD);
+    expect((await graphOf(client).getState(THREAD)).values.file).toStrictEqual(file);
+  }
+});
+
+test("a Buffer is plain bytes for other readers, and is exported as such", async () => {
+  const client = connect();
+  await graphOf(client).invoke({ file: Buffer.from("hi") }, THREAD);
+  const { checkpoint } = await client.transport.call("langgraph/checkpoints/get", {
+    thread_id: "t",
+  });
+  expect(checkpoint?.values.file).toMatchObject({ kind: "bytes", data: "aGk=" });
+  const program = `
+import sys
+from statehouse import Statehouse
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._format.layout import Serialized
+from statehouse.integrations.langgraph._transfer.exporter.values import official
+with Statehouse(sys.argv[1], namespace=sys.argv[2]) as db:
+    file = StatehouseSaver(db).get({"configurable": {"thread_id": "t"}})["channel_values"]["file"]
+print(file.decode(), official(Serialized(type(file).__name__, b""), is_javascript=True).kind)`;
+  expect(await python(program, gateway.directory, client.namespace)).toBe("hi bytes\n");
+});
+
+async function storedMessage(node: () => object): Promise<string> {
+  const graph = graphOf(connect(), node);
+  await expect(graph.invoke({ file: 1 }, THREAD)).rejects.toThrow("key=s3cret");
+  return ((await graph.getState(THREAD)).tasks[0]!.error as Error).message;
+}
+
+test("the URL in an error of fetch is stored without its password and query", async () => {
+  const url = `${gateway.url.replace("//", "//ada:hunter2@")}/pay?key=s3cret`;
+  const message = await storedMessage(() => fetch(url));
+  expect(message).toContain(`${gateway.url.replace("//", "//<redacted>@")}/pay?<redacted>`);
+  expect(message).not.toMatch(/hunter2|s3cret/);
+});
+
+test("a link in the application's own error is kept", async () => {
+  const message = "see https://shop.example/orders?key=s3cret";
+  expect(await storedMessage(() => Promise.reject(new Error(message)))).toBe(message);
+});
