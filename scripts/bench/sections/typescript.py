@@ -121,7 +121,7 @@ def _receive(process: subprocess.Popen[str]) -> Any:
 
 def _build_package(run: Run) -> None:
     if not (shutil.which("node") and shutil.which("npm")):
-        raise SkippedError("install Node.js 20.16 or later, with npm")
+        raise SkippedError("install Node.js 20.19 or later, with npm")
     npm = partial(subprocess.run, cwd=PACKAGE, stdout=sys.stderr, check=True)
     modules = PACKAGE / "node_modules"
     installed, locked = modules / ".package-lock.json", PACKAGE / "package-lock.json"
