@@ -19,6 +19,10 @@ BATCH_RECORDS: Final = 64
 """How many records to give the model in one call."""
 
 
+class RefusedTextError(ValueError):
+    """Raised by an embedding function that knows that its model is up, and has refused a text."""
+
+
 class Unembedded(NamedTuple):
     """The texts to embed for a record, and what its user calls it."""
 
@@ -61,8 +65,9 @@ async def _embed_in_halves(
 ) -> Sequence[Embedding | EmbeddingError | None]:
     try:
         return await _embed(embedder, groups, is_blocking)
-    except EmbeddingError:
-        if await _is_down(embedder, is_blocking):
+    except EmbeddingError as error:
+        is_known_refusal = isinstance(error.__cause__, RefusedTextError)
+        if not is_known_refusal and await _is_down(embedder, is_blocking):
             raise
     if len(groups) > 1:
         middle = len(groups) // 2

@@ -1431,6 +1431,8 @@ export interface components {
          *             one that the steps added.
          *         lacks_usage: Whether its run is known to have used tokens that no message reports, as for
          *             writing a summary.
+         *         clears_chat: Whether the application removed all messages with it, outside any run, and
+         *             wrote nothing in their place. `chat_history` begins after the last such step.
          */
         Step: {
             id: string;
@@ -1478,6 +1480,8 @@ export interface components {
             output?: components["schemas"]["Message"] | null;
             /** @default false */
             lacks_usage?: boolean;
+            /** @default false */
+            clears_chat?: boolean;
         };
         /**
          * Interrupt
@@ -2812,7 +2816,7 @@ export interface components {
         };
         /**
          * StoreVectors
-         * @description Pairs of a text and its vector.
+         * @description Pairs of a text and its vector. A search skips a refused document, whose vector is empty.
          */
         StoreVectors: {
             /** @default [] */

@@ -95,7 +95,7 @@ class StoreIndex(Body):
 
 
 class StoreVectors(Body):
-    """Pairs of a text and its vector."""
+    """Pairs of a text and its vector. A search skips a refused document, whose vector is empty."""
 
     documents: list[tuple[str, list[float]]] = msgspec.field(default_factory=list)
     queries: list[tuple[str, list[float]]] = msgspec.field(default_factory=list)

@@ -4,6 +4,8 @@ import { invalidRequest, StatehouseError } from "../errors.js";
 import type { Schemas } from "../transport.js";
 
 type Vectors = Required<Schemas["StoreVectors"]>;
+type Embed = (texts: string[]) => Promise<number[][]> | number[][];
+type Pair = [text: string, vector: number[]];
 
 /** LangGraph's `IndexConfig`. Give either `embeddings` or `embed`. */
 export interface StoreIndexConfig {
@@ -41,8 +43,10 @@ export class StoreIndex {
   async embed(texts: Schemas["StoreTexts"], known?: Vectors): Promise<Vectors> {
     const embed = this.#embed;
     const isFunction = typeof embed === "function";
+    // The documents of a search are stored items, of which one must not fail the others.
+    const pairDocuments = known?.queries.length ? pairedIfAccepted : paired;
     const [documents, queries] = await Promise.all([
-      paired(texts.documents, isFunction ? embed : (all) => embed.embedDocuments(all)),
+      pairDocuments(texts.documents, isFunction ? embed : (all) => embed.embedDocuments(all)),
       paired(
         texts.queries,
         isFunction ? embed : (all) => Promise.all(all.map((text) => embed.embedQuery(text))),
@@ -55,10 +59,24 @@ export class StoreIndex {
   }
 }
 
-async function paired(
-  texts: string[],
-  embed: (texts: string[]) => Promise<number[][]> | number[][],
-): Promise<[string, number[]][]> {
+/** Like `paired`, but a text that the model refuses, as for its length, gets an empty vector. */
+async function pairedIfAccepted(texts: string[], embed: Embed): Promise<Pair[]> {
+  try {
+    return await paired(texts, embed);
+  } catch {
+    // This throws if the model is down. The text is new, so no cache can answer for the model.
+    await paired([`test ${Math.random()}`], embed);
+  }
+  if (texts.length === 1) {
+    // The first failure may have been a short outage.
+    return paired(texts, embed).catch(() => texts.map((text): Pair => [text, []]));
+  }
+  const middle = Math.floor(texts.length / 2);
+  const first = await pairedIfAccepted(texts.slice(0, middle), embed);
+  return [...first, ...(await pairedIfAccepted(texts.slice(middle), embed))];
+}
+
+async function paired(texts: string[], embed: Embed): Promise<Pair[]> {
   const vectors = texts.length > 0 ? await embed(texts) : [];
   if (vectors.length !== texts.length) {
     const counts = `${vectors.length} vectors for ${texts.length} texts`;

@@ -136,6 +136,20 @@ it("embeds each text once, and also an item that was edited without the store", 
   expect(model).toMatchObject({ documents: [["tea", "dog �"], ["cat"]], queries: ["cat �"] });
 });
 
+it("finds the items of a renamed model, beside an edit that the model refuses", async () => {
+  const client = connect();
+  const embed = (texts: string[]) => {
+    if (texts.some((text) => text.length > 100)) throw new Error("too long");
+    return texts.map(vectorOf);
+  };
+  const storeOf = (model: string) =>
+    new StatehouseStore(client, { index: { dims: 4, embed, model, fields: ["text"] } });
+  await storeOf("old").put(["u"], "a", { text: "tea" });
+  await client.put("store/u", ":b", { text: "cat" });
+  await client.put("store/u", ":c", { text: "cat ".repeat(100) });
+  expect(keysOf(await storeOf("new").search(["u"], { query: "cat" }))).toEqual(["b", "a"]);
+});
+
 it("writes nothing if the model fails", async () => {
   const client = connect();
   for (const embed of [() => [], () => [[1]], () => Promise.reject(new Error("quota"))]) {

@@ -15,6 +15,7 @@ from langgraph.store.base import PutOp
 
 from statehouse import AsyncStatehouse, InvalidRequestError, StateResult
 from statehouse._bridge import Location, location_of
+from statehouse._search.refusals import RefusedTextError
 from statehouse.errors import EmbeddingError
 from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
@@ -64,7 +65,10 @@ class RemoteStep(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Vectors:
-    """What the caller's embedding model has computed so far, by text."""
+    """What the caller's embedding model has computed so far, by text.
+
+    A document that the model has refused has an empty vector.
+    """
 
     documents: Mapping[str, list[float]] = field(default_factory=dict)
     queries: Mapping[str, list[float]] = field(default_factory=dict)
@@ -88,6 +92,8 @@ class _SuppliedEmbeddings(Embeddings):
         known, texts = _vectors.get().documents, list(map(_well_formed, texts))
         if missing := [text for text in dict.fromkeys(texts) if text not in known]:
             raise MissingVectorsError(documents=missing)
+        if not all(known[text] for text in texts):
+            raise RefusedTextError("the caller's model refused a text")
         return [known[text] for text in texts]
 
     def embed_query(self, text: str) -> list[float]:
