@@ -54,7 +54,6 @@ WITH_GAPS_AT_EXIT = {
 """These runs do not add exactly one user message, and their input is not stored."""
 
 DOCUMENTED_DIFFERENCES = {
-    "clear_chat": "Q0 A0 Q1 A1",
     "parallel": "Q1 Ab",
     "regenerate_by_remove": "Q0 A0 A1",
 }

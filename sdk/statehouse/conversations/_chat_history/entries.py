@@ -2,6 +2,7 @@
 
 `answers.py` decides what each message is. This module selects the kinds that the caller asked for,
 adds the calls of answer tools, and marks the point at which retention has cut the steps.
+It alone omits a chat that was cleared: whatever else uses `answers.py` must still see those turns.
 """
 
 from collections.abc import Iterator, Sequence
@@ -70,6 +71,9 @@ def entries_of(
         rules: The rules.
         has_earlier: Whether the thread has steps before these.
     """
+    if (clearing := _last_clearing(steps)) is not None:
+        steps, has_earlier = steps[clearing + 1 :], False
+
     cut_reason = None
     cut = _last_cut(steps)
     if cut is not None:
@@ -92,6 +96,14 @@ def entries_of(
         if turn.has_start:
             entries += _entries_of_turn(turn, calls, rules.include)
     return entries, not has_earlier
+
+
+def _last_clearing(steps: Sequence[Step]) -> int | None:
+    """Return the index of the last step that cleared the chat, unless time travel undid that."""
+    for index in reversed(range(len(steps))):
+        if steps[index].clears_chat and not steps[index].is_abandoned:
+            return index
+    return None
 
 
 def _last_cut(steps: Sequence[Step]) -> int | None:

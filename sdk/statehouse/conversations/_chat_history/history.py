@@ -57,8 +57,9 @@ async def chat_history(
 
     An answer is the last message of the state when its run has finished, or a call of an answer
     tool that ran. Drafts, blocked answers and the notes of other agents are left out. Turns stay
-    after summarization has removed them from the state. Where a turn cannot be shown, as with
-    structured output, the page has a gap. Texts that were streamed before an answer leave none.
+    after summarization has removed them from the state, but not after `update_state` has cleared
+    the chat. Where a turn cannot be shown, as with structured output, the page has a gap. Texts
+    that were streamed before an answer leave none.
 
     This does not check whose thread it is.
 

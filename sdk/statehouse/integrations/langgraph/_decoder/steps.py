@@ -87,6 +87,8 @@ class Transition:
     """Whether the child leaves nothing to run. None for old formats, which do not show that."""
     output: Message | None = None
     """The child's last message, if the run may have ended with it."""
+    clears_chat: bool = False
+    """See `Step.clears_chat`."""
 
     @property
     def is_functional(self) -> bool:
@@ -141,8 +143,18 @@ async def read_transitions(
             transition.ends_run = None if child.has_node_channels else True
             if child.source == "loop" and not reader.keys.ns:
                 transition.output = await channel.last_message(child)
+        if child.source == "update":
+            transition.clears_chat = await _clears_chat(channel, transition, child)
         transitions.append(transition)
     return transitions
+
+
+async def _clears_chat(channel: MessageChannel, transition: Transition, child: Checkpoint) -> bool:
+    """Return whether an `update_state` left no message, and no summary in another field."""
+    old_version = transition.parent.versions.get(channel.name) if transition.parent else None
+    has_written_messages = child.versions.get(channel.name) != old_version
+    has_new_content = bool(transition.change.new) or any(transition.updates.values())
+    return has_written_messages and not has_new_content and not await channel.messages(child)
 
 
 async def has_work(reader: GraphReader, parent: Checkpoint | None, child: Checkpoint) -> bool:
@@ -460,6 +472,7 @@ class StepBuilder:
             has_input=is_whole_run and source == "loop" and not is_input_elsewhere,
             run_id=as_text(child.metadata.get("run_id")),
             resume=self._resume_point(child.commit_ts, child, reruns=True),
+            clears_chat=transition.clears_chat,
         )
 
     def _attribute(
