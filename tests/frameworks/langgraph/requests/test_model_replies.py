@@ -9,7 +9,8 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, StateGraph
 from pydantic import BaseModel, ValidationError
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.conversations.model import TokenUsage
+from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 from statehouse.integrations.langgraph._runtime import model_calls
 
 from tests.frameworks.langgraph.requests.logging_provider import LoggingProvider
@@ -200,12 +201,28 @@ def test_structured_output_that_fails_its_step(statehouse, server, run, follow, 
     assert [reply.message.text for reply in recorded_replies(statehouse)] == server.replies
     assert "the model's reply had them, and then the step failed" in follow()
     assert not any("secret-cookie" in str(row.value) for row in statehouse.scan_prefix("t", ""))
+    (request,) = read_requests(statehouse, "t")
+    assert (request.error, request.usage) == ("ValidationError", TokenUsage(10, 5))
 
 
-def test_a_rejected_call_has_no_reply(server, run, follow):
-    with pytest.raises(openai.BadRequestError):
+@pytest.mark.parametrize("choices", [1, 2])
+def test_a_request_is_read_with_its_replies_and_its_usage(statehouse, server, run, choices):
+    server.script = [f"It is quiet.\n{FACT}"]
+    server.edit = lambda response: response.update(choices=response["choices"] * choices)
+    run(first_line(server.openai(n=choices)))
+    (request,) = read_requests(statehouse, "t")
+
+    assert [reply["content"] for reply in request.replies] == server.replies * choices
+    assert (request.error, request.usage) == (None, TokenUsage(10, 5))
+    assert json.loads(json.dumps(request.to_dict()))["usage"]["output_tokens"] == 5
+
+
+def test_a_rejected_call_has_no_reply(statehouse, server, run, follow):
+    with pytest.raises(openai.BadRequestError) as raised:
         run(first_line(server.openai("broken")))
     assert "reply" not in follow()
+    (request,) = read_requests(statehouse, "t")
+    assert (request.replies, request.error, request.usage) == ([], raised.typename, None)
 
 
 def test_a_stream_that_the_code_abandons_does_not_blame_the_model(server, run, follow, capsys):

@@ -20,7 +20,14 @@ from statehouse.conversations._formats.content import (
 from statehouse.conversations._threads.last_answer import page_answer
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations.clients import for_both_clients
-from statehouse.conversations.model import TEXT_BLOCK, Conversation, Message, Placeholder, Step
+from statehouse.conversations.model import (
+    TEXT_BLOCK,
+    Conversation,
+    Message,
+    Placeholder,
+    Step,
+    TokenUsage,
+)
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._decoder.blocks import TRANSCRIPT_BLOCK
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of
@@ -68,7 +75,9 @@ _BASE_IS_GONE: Final = "it builds on an earlier record, which was erased or dele
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest(Model):
-    """What LangChain gave to a chat model in one call. The model's class translates that further.
+    """What LangChain gave to a chat model in one call, and what came of it.
+
+    The model's class translates the request further.
 
     Attributes:
         node: Where the call was made, such as `model`, or `tools > model` in a subgraph.
@@ -82,6 +91,11 @@ class ModelRequest(Model):
         standard_settings: `ls_temperature` and `ls_max_tokens`, if the model's class reports those
             only under these names of LangChain's. They cannot be passed to a model as they are.
             None in a record of 0.11.0.
+        replies: One message per choice, in the form of `messages`, with its `stop_reason`. If the
+            call failed, this is what had arrived by then.
+        error: The type of the exception that the call raised, such as `RateLimitError`, or None.
+        usage: The tokens of the whole call. None if the model's class reported none, and in a
+            record of 0.15.0 or earlier.
     """
 
     node: str
@@ -91,6 +105,9 @@ class ModelRequest(Model):
     settings: dict[str, Any]
     withheld: tuple[str, ...]
     standard_settings: dict[str, Any] | None = None
+    replies: list[dict[str, Any]] = field(default_factory=list)
+    error: str | None = None
+    usage: TokenUsage | None = None
 
     def lines(self) -> list[str]:
         """Return the request as text for `diff`, without ids and the data of images."""
@@ -242,10 +259,17 @@ class RecordedCall:
             return [*lines, "", f"[the call failed with {self.error}]"]
         return lines if replies else [*lines, "", "[no reply was recorded]"]
 
+    def with_outcome(self) -> ModelRequest:
+        """Decode the request, with its replies, error and usage. Raises the error of `request`."""
+        replies = self.replies()
+        # LangChain repeats the usage of the whole call in each of its choices.
+        usage = next((reply.message.usage for reply in replies if reply.message.usage), None)
+        fields = [reply.fields for reply in replies]
+        return replace(self.request(), replies=fields, error=self.error or None, usage=usage)
+
     def to_dict(self) -> dict[str, Any]:
-        """Return the same as JSON-compatible data."""
-        replies = [reply.fields for reply in self.replies()]
-        return self.request().to_dict() | {"replies": replies, "error": self.error or None}
+        """Return the request and its outcome as JSON-compatible data."""
+        return self.with_outcome().to_dict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +293,7 @@ class StepRecord:
 async def read_requests(
     client: AsyncStatehouse, thread_id: str, step: Step | None = None, *, serde: Any = None
 ) -> list[ModelRequest]:
-    """Read what a step gave to its chat models, if the saver had `record_requests=True`.
+    """Read the calls that a step made to chat models, if the saver had `record_requests=True`.
 
     With an `AsyncStatehouse`, await the result. This function is provisional.
 
@@ -282,7 +306,8 @@ async def read_requests(
         serde: The saver's serializer, if that is not LangGraph's default, as with encryption.
 
     Returns:
-        One request for each call, oldest first. Empty if none was recorded.
+        One request for each call, oldest first, with its replies or error and its token usage.
+        Empty if none was recorded.
 
     Raises:
         LostValueError: A request was erased, trimmed or too large, or cannot be decoded.
@@ -294,7 +319,7 @@ async def read_requests(
         record = await read_step_record(client, agent_id, step, serde=serde)
         if record.problem:
             raise LostValueError(f"the record of that step cannot be read: {record.problem}")
-        return [call.request() for call in record.calls]
+        return [call.with_outcome() for call in record.calls]
 
     if step is not None:
         return await requests_of(step)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage
+from langchain_core.messages.ai import UsageMetadata
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
 from langchain_core.outputs.chat_generation import merge_chat_generation_chunks
 from langchain_core.tools import BaseTool
@@ -82,6 +83,7 @@ _MESSAGE_FIELDS: Final = (
 _ORIGIN_FIELDS: Final = ("id", "model_provider", "output_version")
 """In `response_metadata`: these decide how a model's class translates an earlier response."""
 _REPLY_FIELDS: Final = ("tool_calls", "invalid_tool_calls", "additional_kwargs")
+_USAGE: Final = "usage_metadata"
 _STOP_REASON_FIELDS: Final = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
 """As OpenAI and Google, Anthropic, Bedrock, Ollama, and OpenAI's Responses API name it."""
 _BLOCKED_CODES: Final = ("content_filter", "content_policy_violation", "invalid_prompt")
@@ -137,12 +139,26 @@ def _reply_in_error(response: LLMResult) -> list[Part]:
         body = choice.message.response_metadata.get("body", {})
         match body:
             case {"choices": [{"message": {"content": str(text)}} as first, *_]}:
-                return list(_choice_parts(AIMessage(text), _stop_reason(first)))
+                return list(_choice_parts(_message_in(body, text), _stop_reason(first)))
             case {"output": [*_, {"content": [{"text": str(text)}]}]}:
-                return list(_choice_parts(AIMessage(text), _stop_reason(body)))
+                return list(_choice_parts(_message_in(body, text), _stop_reason(body)))
             case {"error": {"code": str(code)}} if code in _BLOCKED_CODES:
                 return list(_choice_parts(AIMessage(""), BLOCKED + code))
     return []
+
+
+def _message_in(body: Mapping[str, Any], text: str) -> AIMessage:
+    """Return the reply in a body of either of OpenAI's APIs, with its token counts."""
+    match body.get("usage"):
+        case {"prompt_tokens": int(inputs), "completion_tokens": int(outputs)} | {
+            "input_tokens": int(inputs),
+            "output_tokens": int(outputs),
+        }:
+            usage = UsageMetadata(
+                input_tokens=inputs, output_tokens=outputs, total_tokens=inputs + outputs
+            )
+            return AIMessage(text, usage_metadata=usage)
+    return AIMessage(text)
 
 
 def _partial_reply(chunks: Sequence[ChatGenerationChunk], error_type: str) -> list[Part]:
@@ -174,7 +190,7 @@ def _stop_reason(metadata: Mapping[str, Any]) -> str:
 def _choice_parts(message: BaseMessage, stop_reason: str) -> Iterator[Part]:
     fields = vars(message)
     head: dict[str, Any] = {"type": "ai", STOP_REASON: stop_reason}
-    head.update((name, fields[name]) for name in _REPLY_FIELDS if fields.get(name))
+    head.update((name, fields[name]) for name in (*_REPLY_FIELDS, _USAGE) if fields.get(name))
     extras = message.additional_kwargs
     if outputs := extras.get("tool_outputs"):  # OpenAI's blocks, with `output_version="v0"`.
         head["additional_kwargs"] = extras | {"tool_outputs": without_image_data(outputs)}
