@@ -191,7 +191,8 @@ async def _complete_vectors(
 
     Only the index keeps the results.
     """
-    index, is_blocking = shared.index, session.is_blocking
+    index: Index = shared.index
+    is_blocking = session.is_blocking
 
     def next_batch() -> list[Unembedded] | Unconfirmed | None:
         return index.unembedded(BATCH_RECORDS) or index.unconfirmed(BATCH_RECORDS)
