@@ -1,7 +1,5 @@
 """The frameworks resume the threads that every release stored."""
 
-from dataclasses import replace
-from datetime import UTC, datetime
 from subprocess import CalledProcessError
 
 import agents
@@ -15,10 +13,7 @@ from langgraph.types import Command
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
 from statehouse.cli.main import run as statehousectl
-from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.errors import InvalidRequestError, TrimmedError
-from statehouse.forgetting._customer.model import Request
-from statehouse.forgetting._customer.procedure import preview
+from statehouse.errors import TrimmedError
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
@@ -227,31 +222,9 @@ async def test_google_adk(url):
         assert [item.content.parts[0].text for item in found.memories] == ["walks her dog"]
 
 
-async def check_shared_store_is_rejected(client, store):
-    """Up to 0.4.0, all conversations were in one agent."""
-    for read in (store.load("refund"), store.list_conversations()):
-        with pytest.raises(InvalidRequestError, match=r"layout of release 0\.4\.0"):
-            await read
-    (text,) = await stored_texts(client, "pydantic-ai")
-    assert "layout of release 0.4.0" in text
-    request, now = Request(ThreadFilter(where=("user_id=ada",))), datetime.now(UTC)
-    report = await preview(client, request, now, print)
-    assert any("layout of release 0.4.0" in problem for problem in report.problems)
-    # A check finds one customer's text, but accepting that must not erase all the others.
-    accepting = replace(request, checks=(REFUND[0],), erase=frozenset(["pydantic-ai"]))
-    report = await preview(client, accepting, now, print)
-    assert [(item.name, item.state) for item in report.items] == [("pydantic-ai", "shared")]
-    await client.erase("pydantic-ai", everything=True, remove=True, timeout=0)
-    assert await store.load("refund") is None
-    assert (await preview(client, request, now, print)).unknown == ()
-
-
 async def test_pydantic_ai(url):
     async with AsyncStatehouse(url, "pydantic_ai") as client:
         store = StatehouseConversationStore(client)
-        if await client.list_agents() == ["pydantic-ai"]:
-            await check_shared_store_is_rejected(client, store)
-            return
         conversation = await store.load("refund")
         (call,) = conversation.messages[-1].tool_calls
         agent = pydantic_ai.Agent(

@@ -14,7 +14,7 @@ from typing import Final
 
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
-from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
+from statehouse.conversations._decoding.tagging import FRAMEWORK, LAYOUT, USER_ATTRIBUTE, Labels
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.model import (
     Address,
@@ -25,6 +25,7 @@ from statehouse.forgetting._customer.model import (
     identifying_conditions,
     user_conditions,
 )
+from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
 
 _ASSIGN_ADVICE: Final = (
     "If a field of their state names the user, assign them with"
@@ -41,12 +42,15 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
     # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
     identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
     names = [USER_ATTRIBUTE, *dict(Labels.of([identity]).pairs())]
-    agents = await client.tooling.attribute_history(names=[FRAMEWORK, *names], without=names)
+    agents = await client.tooling.attribute_history(
+        names=[FRAMEWORK, LAYOUT, *names], without=names
+    )
 
     listed = _listed_agents(plan)
     threads = []
     for agent in agents:
-        if FRAMEWORK in agent.values and agent.agent_id not in listed:
+        was_moved = MOVED_LAYOUT in agent.values.get(LAYOUT, ())
+        if FRAMEWORK in agent.values and agent.agent_id not in listed and not was_moved:
             threads.append(agent.agent_id)
     return Gap(
         kind="no-user",

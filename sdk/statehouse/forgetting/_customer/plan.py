@@ -51,7 +51,7 @@ from statehouse.integrations._base.deletion import PENDING
 from statehouse.integrations._base.memory_files import MEMORY_FILES
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
-from statehouse.integrations.pydantic_ai.layout import shared_store_problem, shared_stores
+from statehouse.integrations.pydantic_ai import shared_store
 from statehouse.models.memories import MemoryVersion
 from statehouse.models.retention import ErasureStatus
 
@@ -122,7 +122,7 @@ class Planner:
                 "this copy is incomplete, so the import may still add data of this customer; repeat"
                 " the request once statehouse-import has finished"
             )
-        self._shared_stores = await shared_stores(self._client)
+        self._shared_stores = await shared_store.shared_stores(self._client)
         await self._add_selection(now)
         erasures = await self._find_erasures(just_erased)
         for number, erasure in enumerate(erasures, start=1):
@@ -137,7 +137,7 @@ class Planner:
         await self._warn_of_other_writers()
         if self._request.filter:
             for agent_id in self._shared_stores:
-                self._note_unknown(shared_store_problem(agent_id))
+                self._note_unknown(shared_store.shared_store_problem(agent_id))
         report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
         report = replace(report, written_by_others=self._names_taken_for_others())
         # The customer's threads may all be proposals, and the operator may keep them all.
@@ -568,6 +568,7 @@ class Planner:
                     threads[agent_id] = lead.erased_at
                 if item.address.is_whole_agent:
                     whole_agents.update(item.agent_ids)
+                    await self._add_old_copy(item.address)
 
         writers = await memories.written_to_store_by(self._client, threads)
         for number, (thread, erased_at) in enumerate(threads.items(), start=1):
@@ -582,6 +583,21 @@ class Planner:
                     writers[address] = thread
         for address, thread in sorted(writers.items()):
             self._propose("memory", address, why=f"thread {thread} wrote it")
+
+    async def _add_old_copy(self, thread: Address) -> None:
+        """Add the keys that a Pydantic AI conversation had before it was moved, if it is erased."""
+        item = self._items.get(thread)
+        if item is None or item.state not in ("selected", "erased"):
+            return
+        agent_id = shared_store.SHARED_STORE
+        keys, prefixes = await shared_store.old_copy(self._client, thread.agent_id)
+        addresses = [Address(agent_id, key=key) for key in keys]
+        addresses += [Address(agent_id, prefix=prefix) for prefix in prefixes]
+        why = f"release 0.4.0 stored {item.name} there"
+        for address in addresses:
+            if address not in self._items:
+                with suppress(NotFoundError):  # Retention has since removed even its name.
+                    await self._add_selected(Item("copy", address, why=why))
 
     async def _propose_writers(self, memory: Item, *, erased_at: int | None) -> None:
         """Propose the threads that wrote a memory. This finds threads that name no user."""
