@@ -240,7 +240,8 @@ class Tooling(Group):
             names: Further attributes whose past values to return, besides those in `where`.
             without: An agent must never have had a non-empty value of any of these attributes. If
                 its name was reused, one such generation is enough, and the result has only that
-                one's attributes.
+                one's attributes. With `framework` in `names`, a LangGraph thread that has only its
+                tasks' writes matches too.
             users: An agent also matches if it has had a user with one of these ids, under any name
                 that its writer used for users.
             agent_id: Examine only this agent.

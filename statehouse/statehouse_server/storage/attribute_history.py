@@ -1,13 +1,10 @@
 """Finds the agents that ever had an attribute, by reading the versions of their attributes.
 
-A LangGraph thread whose first checkpoint failed may have its tasks' writes, but no attributes.
-Such an *untagged thread* counts as one that has its framework and nothing else.
-
 A `HistoryIndex` narrows the agents down. See docs/design/state-machine.md#past-attributes.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import combinations, islice
+from collections.abc import Callable, Generator, Iterator
+from itertools import combinations
 from typing import Final, NamedTuple
 
 from statehouse_server.core import codec, generations, limits, system_records
@@ -21,13 +18,11 @@ from statehouse_server.core.attributes import (
 )
 from statehouse_server.core.codec import Head
 from statehouse_server.core.erasures import decode_job, erasures_of
-from statehouse_server.core.frameworks.langgraph_layout import WRITES
 from statehouse_server.core.keys import (
     Table,
     agent_key,
     agent_of,
     decode_record_suffix,
-    escaped,
     last_name,
     namespace_key,
     record_key,
@@ -35,18 +30,13 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.model import Kind
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import AttributeHistory
-from statehouse_server.storage.history_index import HistoryIndexes, Source, Term, has_value
+from statehouse_server.storage.history_index import HistoryIndexes, Source, Term
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import Row, Rows, YieldPoint
 
 _KEY: Final = system_records.ATTRIBUTES_KEY
 _JSON: Final = Kind.JSON.value
 _IDENTIFYING_NAMES: Final = (*USER_NAMES, USER_ATTRIBUTE)
-_LANGGRAPH: Final = (FRAMEWORK, "langgraph")
-_TASK_WRITE: Final[Term] = ("task write",)
-_LAST_COMMIT: Final = 2**62
-_LAST_VERSIONS: Final = 4
-"""Updates keep the framework, so only the versions that a deletion writes come after it."""
 
 
 class _Version(NamedTuple):
@@ -83,47 +73,7 @@ def _terms_for(query: HistoryQuery) -> list[Term]:
     return terms
 
 
-def _terms_of_write(_rows: Rows, _record: bytes, row: bytes) -> set[Term]:
-    return {_TASK_WRITE} if has_value(row) else set()
-
-
-def _generations(
-    rows: Rows, agent: bytes, latest: generations.AgentGeneration
-) -> list[generations.AgentGeneration]:
-    """Returns all generations of an agent, the newest first."""
-    ended = rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
-    return [latest, *[generations.decode_agent(row) for _, row in ended][::-1]]
-
-
-def _untagged_spans(rows: Rows, agent: bytes) -> Iterator[range]:
-    """Yields the commits of each generation that is no fork, and did not end with a framework."""
-    row = rows.get(Table.AGENTS, agent)
-    if row is None:
-        return
-    through = _LAST_COMMIT
-    for generation in _generations(rows, agent, generations.decode_agent(row)):
-        span = range(generation.removed_at + 1, through + 1)
-        is_original = generation.first_commit_ts and generation.parent_id is None
-        if is_original and not _has_framework(rows, agent, span):
-            yield span
-        through = generation.removed_at
-
-
-def _has_framework(rows: Rows, agent: bytes, span: range) -> bool:
-    """Whether one of the last versions of the attributes in a span of commits has a framework."""
-    key = agent + _KEY
-    versions = rows.forward(Table.RECORDS, record_key(key, span[-1]), key)
-    for record, row in islice(versions, _LAST_VERSIONS):
-        is_readable = row[0] == _JSON and decode_record_suffix(record)[0] in span
-        if is_readable and FRAMEWORK in dict(_pairs_in(row)):
-            return True
-    return False
-
-
 _SOURCE: Final = Source("", system_records.ATTRIBUTES, _terms_of)
-_UNTAGGED_WRITES: Final = Source(
-    "", WRITES, _terms_of_write, lambda rows, agent: any(_untagged_spans(rows, agent))
-)
 
 
 class AttributeHistorySearch:
@@ -145,17 +95,13 @@ class AttributeHistorySearch:
         """Yields the matching agents in order of their names, and None now and then."""
         query = self._query
         scope = namespace_key(query.namespace)
-        with_writes = yield from self._agents_with_untagged_writes()
-        for agent, row in (yield from self._candidates(with_writes)):
+        for agent, row in (yield from self._candidates()):
             yield None
             agent_id = last_name(agent, len(scope))
             if not may_read(agent_id):
                 continue
             latest = generations.decode_agent(row)
-            if agent in with_writes and (yield from self._untagged_thread(agent_id, agent)):
-                is_removed = self._lineage.generation_at(agent, self._last) is None
-                yield AttributeHistory(agent_id, (_LANGGRAPH,), (), is_removed)
-            elif query.without:
+            if query.without:
                 yield from self._first_matching_generation(agent_id, agent, latest)
             else:
                 yield from self._history(agent_id, agent, self._segments(agent_id, agent, latest))
@@ -207,31 +153,18 @@ class AttributeHistorySearch:
             yield
         return since
 
-    def _agents_with_untagged_writes(self) -> Generator[Pause, None, set[bytes]]:
-        """Returns the agents that may be untagged threads, if the query would match one."""
-        query = self._query
-        asks_for_threads = FRAMEWORK in query.names and FRAMEWORK not in query.without
-        if not (query.without and asks_for_threads) or query.pairs or query.users:
-            return set()
-        keys = yield from self._indexes.find(
-            self._rows, self._head, _UNTAGGED_WRITES, query.namespace, [_TASK_WRITE]
-        )
-        return set(map(agent_of, keys))
-
-    def _candidates(self, others: set[bytes]) -> Generator[Pause, None, Iterator[Row]]:
-        """Returns the rows of the agents that may match, including `others`, in order."""
+    def _candidates(self) -> Generator[Pause, None, Iterator[Row]]:
+        """Returns the rows of the agents that may match, in order."""
         namespace, terms = self._query.namespace, _terms_for(self._query)
         if self._query.agent_id:
             return self._agent_rows([agent_key(namespace, self._query.agent_id)])
         if not terms:
             scope = namespace_key(namespace)
             return self._rows.forward(Table.AGENTS, scope, scope)
-        return (yield from self._agents_with(terms, others))
+        return (yield from self._agents_with(terms))
 
-    def _agents_with(
-        self, terms: list[Term], others: Iterable[bytes] = ()
-    ) -> Generator[Pause, None, Iterator[Row]]:
-        """Returns the rows of `others` and of the agents that may have had a term, in order."""
+    def _agents_with(self, terms: list[Term]) -> Generator[Pause, None, Iterator[Row]]:
+        """Returns the rows of the agents that may have had one of the terms, in order."""
         namespace = self._query.namespace
         # The index has the agents that store a version, and their forks may inherit it.
         pending = yield from self._indexes.find(self._rows, self._head, _SOURCE, namespace, terms)
@@ -244,7 +177,7 @@ class AttributeHistorySearch:
                     pending.append(agent_key(namespace, fork.decode()))
                     yield
             yield
-        return self._agent_rows(sorted(agents | dict.fromkeys(others)))
+        return self._agent_rows(sorted(agents))
 
     def _agent_rows(self, agents: list[bytes]) -> Iterator[Row]:
         for agent in agents:
@@ -256,7 +189,7 @@ class AttributeHistorySearch:
     ) -> Iterator[AttributeHistory | Pause]:
         """Examines each generation alone: a reused name says nothing about the earlier agent."""
         through = self._last
-        for generation in _generations(self._rows, agent, latest):
+        for generation in self._generations(agent, latest):
             segments = [LineageSegment(agent_id, agent, through, generation.removed_at)]
             start = generation.first_commit_ts
             if generation.parent_id is not None and start <= through:
@@ -267,22 +200,12 @@ class AttributeHistorySearch:
                     return
             through = min(through, generation.removed_at)
 
-    def _untagged_thread(self, agent_id: str, agent: bytes) -> Generator[Pause, None, bool]:
-        """Whether a generation has a task's readable writes, and never had a framework or user."""
-        prefix = agent + escaped(WRITES)
-        for span in list(_untagged_spans(self._rows, agent)):
-            segment = LineageSegment(agent_id, agent, min(span[-1], self._last), span[0] - 1)
-            names = set[str]()
-            for version in self._versions([segment]):
-                names.update(name for name, value in (version.pairs if version else ()) if value)
-                yield
-            if not names.isdisjoint([FRAMEWORK, *self._query.without]):
-                continue
-            for record, row in self._rows.forward(Table.RECORDS, prefix, prefix):
-                if has_value(row) and decode_record_suffix(record)[0] in span:
-                    return True
-                yield
-        return False
+    def _generations(
+        self, agent: bytes, latest: generations.AgentGeneration
+    ) -> list[generations.AgentGeneration]:
+        """Returns all generations of an agent, the newest first."""
+        ended = self._rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
+        return [latest, *[generations.decode_agent(row) for _, row in ended][::-1]]
 
     def _history(
         self, agent_id: str, agent: bytes, segments: list[LineageSegment]
@@ -322,7 +245,7 @@ class AttributeHistorySearch:
     ) -> list[LineageSegment]:
         """Returns where the versions of all generations of an agent are, the newest first."""
         segments, through = [], self._last
-        for generation in _generations(self._rows, agent, latest):
+        for generation in self._generations(agent, latest):
             start = generation.first_commit_ts
             if generation.parent_id is not None and start <= through:
                 segments.append(LineageSegment(agent_id, agent, through, start - 1))
