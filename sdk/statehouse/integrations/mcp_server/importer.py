@@ -137,11 +137,11 @@ class GraphImporter:
     async def _read_history(self) -> None:
         """Note what was stored and erased since the last call."""
         head = (await self._client.head()).commit_ts
+        removed_at = await last_removal(self._client, self._agent_id)
         if not self._read_through:
             # Removing the whole agent is how to start over, which only its erasures outlast.
-            async for event in all_events(self._client, self._agent_id):
+            async for event in all_events(self._client, self._agent_id, removed_at):
                 self._has_erasure |= bool(erasures_in(event, PREFIXES))
-        removed_at = await last_removal(self._client, self._agent_id)
         async for event in self._client.replay(self._agent_id, self._read_through or None):
             self._has_erasure |= bool(erasures_in(event, PREFIXES))
             if event.commit_ts <= removed_at:

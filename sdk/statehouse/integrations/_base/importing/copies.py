@@ -71,7 +71,7 @@ class Copy:
             is_shared: Whether the framework writes this agent only together with another one.
         """
         copy = cls(client, actor, agent_id, since.served_at, await last_removal(client, agent_id))
-        async for event in all_events(client, agent_id):
+        async for event in all_events(client, agent_id, copy.removed_at):
             is_import = event.metadata.reason == IMPORT_REASON
             if is_shared and event.metadata.erased and not event.metadata.reason:
                 # An import of 0.15.0 has no marker, so erasing one of its keys took its reason.

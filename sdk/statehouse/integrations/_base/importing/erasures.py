@@ -61,7 +61,8 @@ class ErasedItems:
     async def _erasures_of(self, agent_id: str) -> list[ErasureChange]:
         if agent_id not in self._erasures:
             erasures = []
-            async for event in all_events(self._client, agent_id):
+            removed_at = await last_removal(self._client, agent_id)
+            async for event in all_events(self._client, agent_id, removed_at):
                 erasures += erasures_in(event)
             if len(self._erasures) >= _CACHED_AGENTS_MAX:
                 self._erasures.clear()
@@ -69,10 +70,15 @@ class ErasedItems:
         return self._erasures[agent_id]
 
 
-async def all_events(client: AsyncStatehouse, agent_id: str) -> AsyncIterator[ReplayEvent]:
-    """Yield the events of every agent that has had an id, oldest first, without their values."""
+async def all_events(
+    client: AsyncStatehouse, agent_id: str, removed_at: int
+) -> AsyncIterator[ReplayEvent]:
+    """Yield the events of every agent that has had an id, oldest first, without their values.
+
+    `removed_at` is the result of `last_removal`.
+    """
     ends: list[int] = []
-    if removed_at := await last_removal(client, agent_id):
+    if removed_at:
         limit = (await client.head()).commit_ts
         while removed_at:
             ends.insert(0, await _last_point_before_reuse(client, agent_id, removed_at, limit))

@@ -10,13 +10,13 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.models.events import ReplayEvent
 
 
-async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
+async def last_erased_id(client: AsyncStatehouse, agent_id: str, removed_at: int) -> str | None:
     """Return the highest id of a checkpoint that any thread of this id had before an erasure.
 
     That is None if it was never erased, and "" if retention has removed those ids.
     """
     erased_id, highest_id = None, ""
-    async for event in all_events(client, agent_id):
+    async for event in all_events(client, agent_id, removed_at):
         if erases_thread(event):
             erased_id = highest_id
         for operation in event.operations:

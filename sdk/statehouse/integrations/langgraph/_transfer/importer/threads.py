@@ -150,8 +150,6 @@ class ThreadImporter(Importer):
         if not outline.summary.checkpoints:
             await self._delete(entry)  # It was deleted after the listing.
             return
-        if stored.is_empty:
-            await self._check_not_just_cleared(entry.agent_id)
         if self._was_erased(outline, await self._erased_id(entry.agent_id, stored)):
             self._leave_out(outline, stored)
         elif stored.is_empty or not stored.is_corrected:
@@ -160,11 +158,6 @@ class ThreadImporter(Importer):
             self._report_conflict(outline)
         else:
             self._counts.present += outline.summary.checkpoints
-
-    async def _check_not_just_cleared(self, agent_id: str) -> None:
-        """The regular check would notice an application's deletion only after it was undone."""
-        if await last_removal(self._client, agent_id) > self._record.checked_through:
-            await self._record.check_no_application()
 
     async def _update_or_replace(self, outline: Outline, stored: _StoredThread) -> None:
         """Append to a copy, unless the source has cleared, pruned or rewritten the thread."""
@@ -233,7 +226,11 @@ class ThreadImporter(Importer):
         is_from_source = stored.stamp is not None and stored.stamp.epoch == self._source.epoch
         if is_from_source and not stored.is_partly_erased:
             return None  # The import that stored the stamp has checked the earlier ones.
-        return await last_erased_id(self._client, agent_id)
+        removed_at = await last_removal(self._client, agent_id)
+        if removed_at > self._record.checked_through:
+            # The regular check would notice an application's deletion only after it was undone.
+            await self._record.check_no_application()
+        return await last_erased_id(self._client, agent_id, removed_at)
 
     def _was_erased(self, outline: Outline, erased_id: str | None) -> bool:
         """Return whether the source's thread may hold anything that was erased in Statehouse.
