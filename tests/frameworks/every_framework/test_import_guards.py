@@ -42,6 +42,7 @@ from statehouse import (
     integrations,
     provenance,
 )
+from tests.frameworks.support.expiry_support import retention_runner
 
 
 def with_client(use):
@@ -511,3 +512,34 @@ def test_a_trace_knows_that_a_session_was_imported(source, statehouse):
     source.import_()
     trace = provenance.trace(statehouse, answer["content"], thread="openai-agents/ben")
     assert (trace.is_only_imported, trace.origins) == (True, ())
+
+
+@pytest.mark.parametrize("kind", [Adk, OpenAi])
+def test_removals_outlast_retention(kind, tmp_path, monkeypatch):
+    source = kind(tmp_path / "source")
+
+    def import_and_remove():
+        for user in ("ada", "ben", "cy"):
+            source.say(user, f"card of {user}")
+        source.import_()
+        source.delete("ben")
+        if kind is OpenAi:
+            source.say("cy", "popped")
+            source.import_()
+            source.pop("cy")
+
+    def import_again():
+        source.say("cy", "new")
+        source.import_()
+        return [source.texts(user) for user in ("ada", "ben", "cy")]
+
+    async def scenario(client, trim):
+        await asyncio.to_thread(import_and_remove)
+        for agent_id in await client.list_agents():
+            if agent_id.endswith("/ada"):
+                await client.erase(agent_id, everything=True, remove=True, timeout=0)
+        await trim()
+        assert await asyncio.to_thread(import_again) == [[], [], ["card of cy", "new"]]
+        assert not await client.list_keys("google-adk/shop/ada")
+
+    retention_runner(tmp_path, monkeypatch)(scenario)

@@ -23,11 +23,11 @@ from statehouse.forgetting import _expiry
 from statehouse.forgetting._customer import procedure
 from statehouse.forgetting._customer.model import Request
 from statehouse.integrations._base.database import open_sqlite
+from statehouse.integrations._base.importing import erasures
 from statehouse.integrations._base.migration import Migration, RefusedError
 from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import current
-from statehouse.integrations.langgraph._transfer.importer import erasures
 from statehouse.integrations.langgraph._transfer.importer.procedure import import_all
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
@@ -217,8 +217,8 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
         threads = await import_threads(client, file)
-        replays = Mock(wraps=erasures._all_events)
-        monkeypatch.setattr(erasures, "_all_events", replays)
+        replays = Mock(wraps=erasures.all_events)
+        monkeypatch.setattr(erasures, "all_events", replays)
         items = await import_threads(client, file, ItemImporter)
         replayed = [call.args[1] for call in replays.call_args_list]
         assert sorted(replayed) == ["store/ada", "store/memories"]

@@ -8,6 +8,7 @@ import json
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._values.names import RESERVED
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.database import Database
 from statehouse.integrations._base.importing.copies import Copy
@@ -15,6 +16,9 @@ from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.chat.layout import ITEMS
 from statehouse.integrations.chat.messages import from_stored, to_stored
 from statehouse.integrations.openai_agents._log import SessionLog
+
+_LAST_ROW: Final = f"{RESERVED}import"
+"""Retention keeps the commit of a current value, and so its position, if its items are popped."""
 
 _OTHER_BRANCH_MESSAGES_QUERY: Final = """
 SELECT message_id FROM message_structure WHERE branch_id != 'main'
@@ -110,6 +114,7 @@ async def _update(
     for batch in batches(rows[copied:], lambda row: len(json.dumps(row.item))):
         async with copy.commit(batch[-1].id) as tx:
             await log.add(client, tx, [to_stored(row.item) for row in batch])
+            tx.put(log.agent_id, _LAST_ROW, batch[-1].id)
     new = [row.item for row in rows[copied:]]
     if new and list(map(from_stored, await copy.scan(ITEMS))) != [*stored, *new]:
         raise ValueError("its copy differs from the source")
