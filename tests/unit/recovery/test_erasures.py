@@ -220,6 +220,21 @@ def test_a_backup_that_outlived_a_rule_may_have_data_whose_erasure_found_nothing
     assert world.restored.outlived_rules == []
 
 
+@pytest.mark.parametrize("proof", ["pass", "export", None])
+def test_the_age_of_a_backup_goes_by_the_clusters_clock(world, proof):
+    first = world.new()
+    first.commit(system_operation(Rule(duration_us=DAY_US)))
+    world.offset_us = 4 * DAY_US
+    if proof == "pass":
+        first.apply(trims=True)
+    log = [first.export()] if proof == "export" else []
+    paths = world.path(), world.path()
+    backup = back_up(first.store, *paths, cluster_id="first", taken_at_us=world.now_us())
+    first.commit(write("k"))
+    world.restore(backup, *log, first.export())
+    assert bool(world.restored.outlived_rules) == (proof is None)
+
+
 def test_retention_keeps_erasures_and_reports_the_forks_that_it_trimmed(world):
     first = world.new()
     first.commit(write("k"))
