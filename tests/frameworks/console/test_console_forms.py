@@ -18,6 +18,7 @@ from statehouse.console import app, forms
 from statehouse.console.pages import changes, memories, trace_repair
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.provenance._repair.period import plan_period_revert
 
 from statehouse import Statehouse, ThreadDeletedError
 from tests.helpers.commits import assert_nothing_written
@@ -195,6 +196,17 @@ def test_a_new_key_that_exists_by_then_is_shown(visit, client):
     assert "the bot's" in form.text
     form.submit()
     assert client.get("a", "k") == "mine"
+
+
+def test_the_revert_of_a_period_leaves_what_the_console_changed(visit, client):
+    client.put("store/m", ":deleted", {})
+    since = client.put("store/m", ":reverted", {"text": "first"})
+    wrong = client.put("store/m", ":reverted", {"text": "wrong"})
+    visit("/change", do="delete", id="store/m", key=":deleted").submit()
+    visit("/change", do="write", id="store/m").submit(name=":created", value="{}")
+    visit("/change", do="revert", id="store/m", at=wrong).submit()
+    plan = plan_period_revert(client, since, client.head().commit_ts)
+    assert plan.kept == dict.fromkeys(["m/created", "m/deleted", "m/reverted"], "operator")
 
 
 @row("/change", "revert")

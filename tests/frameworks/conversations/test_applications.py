@@ -287,6 +287,21 @@ def test_search_finds_the_last_message_of_each_role(application):
     assert application.cli("threads", "--search", "xylophone", "-o", "json") == ""
 
 
+def test_the_exported_runs(application):
+    output = application.cli("threads", "--export", "--runs")
+    for thread in application.threads:
+        runs = map(json.loads, output.splitlines())
+        own = [run for run in runs if run["agent_id"] == thread.agent_id]
+        assert len(own) >= sum(message.role == "user" for message in thread.messages) > 0
+        assert all(run["metadata"] is not None for run in own)
+        current = [run for run in own if not run["is_abandoned"]]
+        assert current[-1]["status"] == ("interrupted" if thread.pending else "completed")
+        # A subagent's calls, and those that were summarized, are not among the messages.
+        exported = Counter(call["name"] for run in own for call in run["tool_calls"])
+        assert Counter(name for message in thread.messages for name in message.calls) <= exported
+        assert title_of(thread) not in output
+
+
 def test_the_exported_transcripts(application):
     exported = list(map(json.loads, application.cli("threads", "--export").splitlines()))
     assert sorted(item["agent_id"] for item in exported) == ids_of(application.threads)

@@ -252,8 +252,7 @@ def _summary(
 ) -> RunSummary:
     steps = list(with_subagents(run.steps))
     totals = totals_of(run.steps, is_cut=run.is_cut, stopped_at=run.resumes_from)
-    status = run.run.status
-    is_end_lost = status == "completed" and run.steps[-1].follows_loss
+    status = _status(run)
     # A run that was stored at once, as with `durability="exit"`, has no time of its start.
     is_timed = not (totals.lacks_time or any(item.step.is_checkpoint for item in run.steps[:1]))
     has_duration = is_timed and status != "pending" and not totals.lacks_steps
@@ -277,7 +276,7 @@ def _summary(
         run_id=run.run.id,
         metadata=metadata,
         tags=None if labels is None else labels.tags,
-        status=None if is_end_lost else status,
+        status=status,
         error_type=_error_type(run) if status == "failed" else None,
         is_abandoned=run.steps[0].step.is_abandoned,
         started_at=run.run.started_at,
@@ -287,6 +286,15 @@ def _summary(
         output_tokens=total.output_tokens if has_total else None,
         tool_calls=None if any(map(_is_unreadable, steps)) else tuple(calls),
     )
+
+
+def _status(run: OutlineRun) -> Status | None:
+    if run.run.status != "completed":
+        return run.run.status
+    # An ADK run goes on to its end after it has asked.
+    if any(item.step.status == "interrupted" for item in run.steps):
+        return "interrupted"
+    return None if run.steps[-1].follows_loss else "completed"
 
 
 def _error_type(run: OutlineRun) -> str | None:
