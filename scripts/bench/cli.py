@@ -34,6 +34,7 @@ SECTIONS: Final = {
     "agents": "1,000 LangGraph agents that pause between turns",
     "fleet": "commits and gets of 64 independent clients",
     "tls": "commits of 64 independent clients, with and without TLS",
+    "release": "exporting the runs of 5,000 threads, and reverting a period's memories",
     "embedded": "embedded mode and SQLite",
     "pages": "listing a page of 10 out of 10,000 items, namespaces or threads",
     "records": "values of 64 MiB, and searches that renew TTLs",
@@ -72,6 +73,7 @@ OPTIONAL: Final = (
     "chat_history",
     "importing",
     "purge",
+    "release",
     "age",
     "deep_agent",
 )
