@@ -144,7 +144,11 @@ async def _changes_of_ttl(session: Session, diff: Diff, prefix: str) -> list[Key
     changes = []
     for start in range(0, len(keys), GET_MANY_KEYS_MAX):
         batch = keys[start : start + GET_MANY_KEYS_MAX]
-        fields = {"namespace": diff.namespace, "agent_id": diff.agent_id, "keys": batch}
+        fields: dict[str, Any] = {
+            "namespace": diff.namespace,
+            "agent_id": diff.agent_id,
+            "keys": batch,
+        }
         sides = [
             await reads.get_many(session, requests.build(state.GetManyRequest, at=at, **fields))
             for at in (diff.a, diff.b)
@@ -176,7 +180,11 @@ async def _keys_written_between(session: Session, diff: Diff, prefix: str) -> se
 
 async def _keys_of_other_commits(session: Session, diff: Diff, prefix: str) -> set[str]:
     """Return the keys that have a value at both of a diff's points, from different commits."""
-    fields = {"namespace": diff.namespace, "agent_id": diff.agent_id, "prefix": prefix}
+    fields: dict[str, Any] = {
+        "namespace": diff.namespace,
+        "agent_id": diff.agent_id,
+        "prefix": prefix,
+    }
     commits = []
     for at in (diff.a, diff.b):
         request = requests.build(state.ScanRequest, at=at, preview_bytes=0, **fields)
