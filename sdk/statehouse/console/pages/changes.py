@@ -252,7 +252,7 @@ CHANGES: Final = {
         "Erase permanently",
         erasure.erase_key,
         "Erases every value that this key has had until now, including where forks inherit it, and"
-        " purges all members' disks. Names and reasons remain. This cannot be undone.",
+        " purges all members' disks. Names remain. This cannot be undone.",
         preview=erasure.preview_key,
         template="change_erasure.html",
         is_final=True,
@@ -262,7 +262,7 @@ CHANGES: Final = {
         "Erase permanently",
         erasure.erase_agent,
         "Erases every value that this agent has ever had, including where forks inherit it, and"
-        " purges all members' disks. Names and reasons remain. This cannot be undone.",
+        " purges all members' disks. Names remain. This cannot be undone.",
         preview=erasure.preview_agent,
         template="change_erasure.html",
         is_final=True,
