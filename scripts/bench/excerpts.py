@@ -18,6 +18,7 @@ FIGURES: Final = {
     "importing": ".*",
     "age": ".*",
     "purge": ".*",
+    "release": ".*",
     "forget": ".*, (node CPU|bytes written): .*",
     "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",
