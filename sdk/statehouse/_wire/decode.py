@@ -106,7 +106,8 @@ def metadata_of(message: state_pb2.Metadata) -> Metadata:
         message.run_id,
         message.tool_call_id,
         tuple(causes) if causes else (),
-        dict(extra) if extra else {},
+        # Twice as fast as `dict(extra)`.
+        {name: extra[name] for name in extra} if extra else {},
         message.erased,
     )
 
@@ -171,18 +172,18 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
     else:
         erased, trimmed = operation.erased, operation.trimmed
         deleted = not (erased or trimmed)
-    scope, action = (operation.namespace, agent_id), ACTIONS.get(operation.action, "")
     return Operation(
         key,
         value,
         version,
         deleted,
-        *scope,
+        operation.namespace,
+        agent_id,
         system_change,
         None,
         erased,
         trimmed,
-        action,
+        ACTIONS.get(operation.action, ""),
         attachment,
     )
 

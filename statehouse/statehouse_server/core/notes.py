@@ -8,7 +8,7 @@ that is missing without such an erasure is a fault. See docs/design/data-lifecyc
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from msgspec import msgpack, structs
+from msgspec import MsgspecError, msgpack, structs
 from statehouse._shared import notes as rules
 from statehouse._shared.notes import EMPTY, ErasableAgents, Fields
 
@@ -28,7 +28,7 @@ TABLE: Final = Table.PARTS
 """A table of its own would change the format of the database."""
 PREFIX: Final = b"\xff"
 """The key prefix of notes, which the commit_ts follows. No key of a part starts with it."""
-ERASED_ROW_BYTES: Final = 8
+_ERASED_ROW_BYTES: Final = 8
 UNDONE: Final = u64(0)
 """The row of an erased note after its erasure was rolled back, until a restore repeats that."""
 
@@ -61,9 +61,15 @@ def split(metadata: Metadata) -> tuple[Metadata, bytes]:
     return kept, rules.encode(note)
 
 
-def joined(kept: Metadata, note: bytes) -> Metadata:
-    """The inverse of `split`. Raises CodecError."""
-    actor, reason, extra = codec.decoded(_decode, note, "note")
+def joined(kept: Metadata, row: bytes) -> Metadata:
+    """Returns the metadata of an event together with the note in this row. Raises CodecError."""
+    # A replay does this for each event, so `is_erased` and `codec.decoded` are inlined.
+    if len(row) == _ERASED_ROW_BYTES:
+        return without_note(kept)
+    try:
+        actor, reason, extra = _decode(row[SALT_BYTES:])
+    except (MsgspecError, ValueError) as error:
+        raise codec.CodecError(f"malformed note: {error}") from None
     if kept.extra:
         actor, reason = actor or kept.actor, reason or kept.reason
         extra = tuple(sorted(extra + kept.extra))
@@ -77,7 +83,7 @@ def without_note(kept: Metadata) -> ErasedMetadata:
 
 def is_erased(row: bytes) -> bool:
     """Whether the row of a note holds the commit_ts of an erasure instead."""
-    return len(row) == ERASED_ROW_BYTES
+    return len(row) == _ERASED_ROW_BYTES
 
 
 def is_same(body: EventBody, row: bytes, metadata: Metadata) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, product
 
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
@@ -19,7 +19,7 @@ from statehouse_server.core.apply.retention.watermarks import (
     is_compacted_range,
     watermark_of,
 )
-from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
+from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, SALT_BYTES, TRIMMED_VALUE
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import (
     Table,
@@ -34,10 +34,10 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.model import Event, EventBody, EventOperationRow, Metadata
 from statehouse_server.core.pauses import Pause
-from statehouse_server.storage import notes
 from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
+from statehouse_server.storage.notes import metadata_of, note_row, note_rows, proof_of
 from statehouse_server.storage.table_rows import (
     YIELD_AFTER_BYTES,
     Row,
@@ -231,7 +231,7 @@ class Events:
 
     def metadata(self, body: EventBody) -> Metadata:
         """Reads the metadata of an event, with its note."""
-        return notes.metadata_of(self._rows, body)
+        return metadata_of(self._rows, body)
 
     def value(self, operation: EventOperationRow, commit_ts: int) -> bytes:
         """Reads the value that an operation wrote."""
@@ -494,8 +494,8 @@ class Events:
     ) -> Iterator[Event]:
         end, previous_ts, previous_hash = 0, 0, GENESIS
         read_all = None not in prefetched
-        with_notes = [body.commit_ts for _, body, _ in matches if body.note_digest]
-        note_rows = iter(notes.note_rows(self._rows, with_notes))
+        stored_notes = iter(note_rows(self._rows, matches))
+        last_stored: tuple[bytes, Metadata] | None = None
         for row, body, operations in matches:
             begin, end = end, end + len(operations)
             values: Sequence[bytes] = prefetched[begin:end]  # type: ignore[assignment]  # see below
@@ -507,10 +507,14 @@ class Events:
                 ]
             metadata, note = body.metadata, None
             if body.note_digest:
-                note = next(note_rows) or notes.note_row(self._rows, commit_ts)
+                note = next(stored_notes) or note_row(self._rows, commit_ts)
                 if note is None:
                     continue  # The event was trimmed since it was read.
-                metadata = notes.with_note(metadata, note)
+                # Consecutive events often have the same metadata. The row of an erased note is
+                # shorter than a salt, so all of those compare as equal.
+                if (stored := (note[SALT_BYTES:], metadata)) != last_stored:
+                    last_stored, joined = stored, notes.joined(metadata, note)
+                metadata = joined
             if not with_proof:
                 yield Event(body, operations, values, chain_hash, metadata)
                 continue
@@ -532,7 +536,7 @@ class Events:
                 metadata,
                 *proof,
                 trimmed_before=gap,
-                note_proof=None if note is None else notes.proof_of(self._rows, note),
+                note_proof=None if note is None else proof_of(self._rows, note),
             )
             previous_ts, previous_hash = commit_ts, chain_hash
 

@@ -2,18 +2,14 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
 from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at
 from statehouse_server.core.codec import HASH_BYTES, SALT_BYTES
 from statehouse_server.core.keys import Table, number_of, u64
 from statehouse_server.core.model import ErasureProof, EventBody, Metadata, NoteProof
-from statehouse_server.storage.event_values import key_of_record
+from statehouse_server.storage.event_values import Match, key_of_record
 from statehouse_server.storage.table_rows import MissingRowError, Rows
-
-# Most commits of an agent share their note.
-_joined = lru_cache(maxsize=64)(notes.joined)
 
 
 def note_row(rows: Rows, commit_ts: int) -> bytes | None:
@@ -24,25 +20,19 @@ def note_row(rows: Rows, commit_ts: int) -> bytes | None:
     return row
 
 
-def note_rows(rows: Rows, commits: Sequence[int]) -> Iterable[bytes | None]:
-    """Reads the notes of many commits, in their order. None stands for a missing one."""
-    keys = [notes.PREFIX + u64(commit_ts) for commit_ts in commits]
+def note_rows(rows: Rows, matches: Sequence[Match]) -> Iterable[bytes | None]:
+    """Reads the notes of those events that have one, in order. None stands for a missing one."""
+    prefix = notes.PREFIX
+    keys = [prefix + u64(body.commit_ts) for _, body, _ in matches if body.note_digest]
     if len(keys) < 2:
         return [rows.get(notes.TABLE, key) for key in keys]
-    return rows.get_many(notes.TABLE, keys, backward=commits[0] > commits[1])
-
-
-def with_note(kept: Metadata, row: bytes) -> Metadata:
-    """Returns the metadata of an event with the note in this row."""
-    if len(row) == notes.ERASED_ROW_BYTES:
-        return notes.without_note(kept)
-    return _joined(kept, row[SALT_BYTES:])
+    return rows.get_many(notes.TABLE, keys, backward=keys[0] > keys[1])
 
 
 def metadata_of(rows: Rows, body: EventBody) -> Metadata:
     """Reads all metadata of an event, as far as it is left."""
     row = note_row(rows, body.commit_ts) if body.note_digest else None
-    return body.metadata if row is None else with_note(body.metadata, row)
+    return body.metadata if row is None else notes.joined(body.metadata, row)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from statehouse_proto.varints import varint
 from statehouse_server.core import system_records
 from statehouse_server.core.codec import ERASED, HASH_BYTES, TRIMMED_VALUE, AttachedValue
 from statehouse_server.core.model import (
+    ErasedMetadata,
     Event,
     EventOperationRow,
     Kind,
@@ -133,5 +134,17 @@ def _value_tags(kind: int, size_bytes: int) -> bytes:
 @lru_cache(maxsize=64)
 def _metadata(metadata: Metadata) -> bytes:
     """Encode metadata as a field of an event; most transactions of an agent share theirs."""
-    message = state.metadata_to_wire(metadata)
-    return b"" if message is None else _length_delimited(b"\x22", message.SerializeToString())
+    if metadata.caused_by or metadata.extra or type(metadata) is ErasedMetadata:
+        message = state_pb2.Metadata()
+        state.fill_metadata(message, metadata)
+        return _length_delimited(b"\x22", message.SerializeToString())
+    fields = b""
+    if metadata.actor:
+        fields = _length_delimited(b"\x0a", metadata.actor.encode())
+    if metadata.reason:
+        fields += _length_delimited(b"\x12", metadata.reason.encode())
+    if metadata.run_id:
+        fields += _length_delimited(b"\x1a", metadata.run_id.encode())
+    if metadata.tool_call_id:
+        fields += _length_delimited(b"\x22", metadata.tool_call_id.encode())
+    return _length_delimited(b"\x22", fields)
