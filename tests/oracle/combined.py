@@ -230,6 +230,7 @@ class Scenario:
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
         erased |= {text.swapcase() for text in erased}  # Their attachments.
+        erased |= self.steps.notes.check(admin)
         data, resent = self.node.directory / self.node.data, self.steps.sent_after_erasure
         present = texts_in_files(data, (erased - resent) | live)
         present |= texts_in_files(data, resent, skipped=data / "journal")

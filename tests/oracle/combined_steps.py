@@ -23,6 +23,7 @@ from statehouse import errors
 from tests.oracle import combined_checks as checks
 from tests.oracle import combined_idempotency, model_history, writing
 from tests.oracle.combined_checks import check, require, texts_of
+from tests.oracle.combined_notes import Notes
 from tests.oracle.sdk_model import NAMESPACE, OWNERS, SdkModel, identity, value_of
 
 AGENTS = ("a", "a/1", "ab", "b", "b/1", "b2", "c")
@@ -71,6 +72,7 @@ class Steps:
         self.random = random
         # A separate generator, so that attributes do not change the steps of recorded seeds.
         self.attribute_random = Random(repr(random.getstate()))
+        self.notes = Notes(repr(random.getstate()), PERMITTED_AGENTS)
         self.model = SdkModel()
         self.admin = self.limited = None
         self.trace = []
@@ -211,12 +213,13 @@ class Steps:
         checks.check_agents(self.admin, model, AGENTS)
         checks.check_agents(self.limited, model, PERMITTED_AGENTS)
         checks.check_log(self.admin, model)
+        self.counts["erased notes"] += len(self.notes.check(self.admin))
 
     # -- Transactions
 
     def write(self, agent=None):
         agents = [agent or self.agent() for _ in range(self.random.choice([1, 1, 2, 4]))]
-        tx = self.client(*agents).begin_transaction()
+        tx = self.client(*agents).begin_transaction(**self.notes.next())
         operations = [self._add_operation(tx, agent) for agent in agents]
         if self.attribute_random.random() < 0.5:
             operations.append(self._add_attribute_update(tx, agents[0]))

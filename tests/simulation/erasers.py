@@ -1,5 +1,6 @@
 """Clients that write secrets, erase them and remove their agents. No secret may remain.
 
+Each secret is also the reason of its commit.
 They also grant and revoke a role, so that all nodes must agree on permissions.
 """
 
@@ -8,12 +9,19 @@ from __future__ import annotations
 from random import Random
 
 from statehouse_cluster.interfaces import Outcome
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.access import User
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
 from statehouse_server.core.keys import Table
-from statehouse_server.core.model import Committed, Kind, Operation, Submission, Transaction
+from statehouse_server.core.model import (
+    Committed,
+    Kind,
+    Metadata,
+    Operation,
+    Submission,
+    Transaction,
+)
 from statehouse_server.core.system_records import Erasure, Removal, Rule
 
 from tests.simulation.checker import Violation
@@ -40,13 +48,16 @@ class Erasers:
             client.schedule()
 
     def check(self, leader: SimulatedNode) -> None:
-        """Raise Violation if a record still contains an erased value."""
+        """Raise Violation if a record or a note still contains an erased value."""
         if leader.machine.head.trimmed:
             self._world.count("history trimmed")
         erased = {secret for client in self._clients for secret in client.erased}
         if not erased:
             return
         with leader.machine.view() as view:
+            for key, row in view._rows.forward(notes.TABLE, notes.PREFIX, notes.PREFIX):
+                if notes.joined(Metadata(), row).reason.encode() in erased:
+                    raise Violation(f"the note {key!r} contains an erased value")
             for key, row in view._rows.forward(Table.RECORDS, b"", b""):
                 if codec.record_value(row) in erased:
                     raise Violation(f"the record {key!r} contains an erased value")
@@ -100,7 +111,11 @@ class _Eraser:
             record = {"remove": Removal(), "erase": Erasure(), "rule": rule, "user": user}[kind]
             operation = system_records.operation_of(NAMESPACE, self._agent, record)
         transaction = Transaction(
-            self._client_id, self._sequence, f"{self._agent}-{self._sequence}", (operation,)
+            self._client_id,
+            self._sequence,
+            f"{self._agent}-{self._sequence}",
+            (operation,),
+            metadata=Metadata(reason=secret.decode()),
         )
         command = codec.encode_submission(
             Submission(self._world.checker.max_seen_ts, 0, codec.encode_transaction(transaction))
