@@ -2469,8 +2469,11 @@ class AsyncStatehouse:
         """Erase values permanently: from all history and all disks, even if the id was reused.
 
         Values that forks inherited from the agent are erased too. Values that the agent inherited
-        become unreadable through it, but stay in its ancestor. Key names and metadata are not
-        erased. Check `remaining` in the result for agents that may hold copies.
+        become unreadable through it, but stay in its ancestor. Key names are not erased. Check
+        `remaining` in the result for agents that may hold copies.
+
+        The commits that wrote or deleted the values lose their `actor`, `reason` and `extra`. The
+        result counts those that cannot.
 
         Pass exactly one of `key`, `prefix` and `everything`.
 

@@ -65,7 +65,7 @@ def test_round_trip():
         (lambda lines: [], "is not JSON"),
         (lambda lines: ["[1]"], "line 1 is not a JSON object"),
         (lambda lines: ['{"a": {"value": 1}}'], "not a history file"),
-        (lambda lines: [lines[0].replace('"format":3', '"format":4')], "unsupported format 4"),
+        (lambda lines: [lines[0].replace('"format":4', '"format":5')], "unsupported format 5"),
         (lambda lines: [lines[0].replace('"head"', '"tail"')], "line 1 is not a valid header"),
         (lambda lines: lines[:1], "truncated after 0 events"),
         (lambda lines: [lines[0], lines[-1]], "expected 2 events, found 0"),
