@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.14.0"
-RELEASE_COMMIT: Final = "a48eae76"
+RELEASE: Final = "0.15.0"
+RELEASE_COMMIT: Final = "1b597cb2"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
