@@ -10,7 +10,9 @@ from google.genai.types import Content, Part
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse.cli.main import run
+from statehouse.forgetting import ExportIncompleteError, export_customer
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
+from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import (
@@ -120,3 +122,25 @@ async def test_the_adk_guide_deletes_accounts_with_and_without_state_and_memorie
             await guide["delete_account"](app, "shop", user)
     history = history_of(client)
     assert history.count("marker-") == history.count("marker-0") == kept > 2
+
+
+async def test_a_customers_copy_has_their_sessions_but_not_the_apps_state(url, client, tmp_path):
+    ada, file = {"metadata": {"user_id": "ada"}}, tmp_path / "copy.jsonl"
+    async with AsyncStatehouse(url, namespace=client.namespace) as connected:
+        session = StatehouseSession("s", connected, **ada)
+        for text in ("own-cleared", "own-openai"):
+            await session.clear_session()
+            await session.add_items([{"role": "user", "content": text}])
+        service = StatehouseSessionService(connected)
+        adk = await service.create_session(app_name="shop", user_id="ada")
+        state = {"cart": "own-cart", "user:city": "own-city", "app:all-orders": "foreign"}
+        content = Content(role="user", parts=[Part(text="own-adk")])
+        event = Event(author="user", content=content, actions=EventActions(state_delta=state))
+        await service.append_event(adk, event)
+        await StatehouseMemoryService(connected).add_session_to_memory(adk)
+        with pytest.raises(ExportIncompleteError) as raised:
+            await export_customer(connected, file, **ada)
+    copy = file.read_text("utf-8")
+    assert all(f"own-{text}" in copy for text in ("cleared", "openai", "cart", "city", "adk"))
+    assert any('"type": "memory"' in line and "own-adk" in line for line in copy.splitlines())
+    assert ("foreign" in copy, raised.value.report.gaps) == (False, {})

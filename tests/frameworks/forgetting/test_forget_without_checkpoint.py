@@ -3,7 +3,12 @@
 from uuid import uuid4
 
 import pytest
-from statehouse.forgetting import ForgetIncompleteError, forget
+from statehouse.forgetting import (
+    ExportIncompleteError,
+    ForgetIncompleteError,
+    export_customer,
+    forget,
+)
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Statehouse
@@ -50,3 +55,13 @@ def test_it_stops_counting_once_a_checkpoint_names_its_user_but_not_once_it_is_d
     for thread in ("continued", "reused"):
         write_in_run(client, thread, ("notes",), "stays", user_id="bob")
     assert threads_without_user(client) == ("reused",)
+
+
+def test_with_a_user_it_is_erased_and_a_copy_does_not_pass_over_it(client, tmp_path):
+    store_only_input(client, "first")
+    client.set_attributes("first", {"framework": "langgraph", "user_id": "ada"})
+    with pytest.raises(ExportIncompleteError) as raised:
+        export_customer(client, tmp_path / "copy", metadata=ADA["metadata"])
+    assert raised.value.report.gaps == {"undecoded": ("first",)}
+    assert [item.name for item in forget(client, **ADA).erased] == ["first"]
+    assert EMAIL not in history_of(client)

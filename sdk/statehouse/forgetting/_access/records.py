@@ -110,7 +110,7 @@ class Copy:
                 metadata=labels.metadata,
                 tags=labels.tags,
                 messages=[_message(message) for message in conversation.messages],
-                state=conversation.state,
+                state=_own_state(decoder, conversation.state),
             )
 
     async def _add_steps(self, source: Source, decoder: Decoder, commits: list[ReplayEvent]) -> int:
@@ -126,7 +126,7 @@ class Copy:
             for commit_ts, steps in sorted((await decoder.steps(source, keys)).items()):
                 for step in steps:
                     identity = step.path, step.id, step.commit_ts
-                    if identity not in written and (changes := _changes(step)):
+                    if identity not in written and (changes := _changes(decoder, step)):
                         written.add(identity)
                         time = step.ended_at or times.get(commit_ts)
                         await self._write(
@@ -208,12 +208,19 @@ def _is_applications(agent_id: str, key: str, frameworks: list[str]) -> bool:
     return not any(is_framework_key(agent_id, key, name) for name in frameworks)
 
 
-def _changes(step: Step) -> dict[str, Any]:
+def _own_state(decoder: Decoder, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a thread's state, except what an ADK session shares with all users of its app."""
+    if decoder.framework != "google-adk":
+        return state
+    return {name: value for name, value in state.items() if not name.startswith("app:")}
+
+
+def _changes(decoder: Decoder, step: Step) -> dict[str, Any]:
     """Return those parts of a step that have content."""
     parts = {
         "messages": [_message(message) for message in step.messages],
         "removed": [_message(message) for message in step.removed],
-        "updates": step.updates,
+        "updates": _own_state(decoder, step.updates),
         "interrupts": [interrupt.value for interrupt in step.interrupts],
         "answers": step.answers,
         "error": step.error,
