@@ -70,6 +70,10 @@ class Mask:
     def __bool__(self) -> bool:
         return bool(self._before)
 
+    def hides_same(self, other: Mask) -> bool:
+        """Whether both masks come from erasures of the same keys and versions."""
+        return self._before == other._before
+
     def extended(self, erasures: Iterable[StoredErasure]) -> Mask:
         """Returns a mask that also has these erasures."""
         before = dict(self._before)
