@@ -230,3 +230,16 @@ def test_a_rollback_leads_to_the_fields_that_it_does_not_list(browser, client, a
     page = get(browser, f"/change?do=restore&id={agent_id}&at={at}")
     assert "<i>d</i>" not in page
     assert "d 1 a 2 b 2 c 2 d 2" in text_of(follow(browser, page, "and 1 more field"))
+
+
+def test_the_log_counts_the_changes_of_a_bulk_commit_that_it_does_not_download(
+    browser, client, agent_id
+):
+    keys = [f"row/{number:03}" for number in range(300)]
+    write_all(client, agent_id, keys)
+    write_all(client, agent_id, keys, value=2)
+    client.put(agent_id, "done", True)
+    log = text_of(between(get(browser, f"/agent?id={agent_id}"), '<ol class="log"', "</ol>"))
+    assert log.count("wrote row/000 and 299 more") == 2
+    assert log.count("296 more changes") == 2
+    assert set(re.findall(r"row/\d+", log)) == set(keys[:4])

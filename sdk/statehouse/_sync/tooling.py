@@ -14,7 +14,9 @@ from typing import Any, Unpack
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import (
+    long_scan,
     reads,
+    replay,
     text_search,
     undo,
 )
@@ -28,6 +30,7 @@ from statehouse.models.attributes import AttributeHistory, Attributes, SortKey
 from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import (
     MetadataFields,
+    ReplayEvent,
 )
 from statehouse.models.history import (
     ReadOptions,
@@ -69,6 +72,76 @@ class Tooling(Group):
         fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
         request = self._scope.request(state.GetManyRequest, options, with_ttl=True, **fields)
         return self._session.run(reads.get_ttls, request)
+
+    def scan_with_ttls(
+        self,
+        agent_id: str,
+        prefix: str = "",
+        *,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> Generator[tuple[StateResult, timedelta | None], None]:
+        """Iterate over an agent's keys at one commit, without holding them all in memory.
+
+        After a lost connection it resumes at the same commit, without gaps or duplicates.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            at: The point to read. Defaults to now.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
+
+        Yields:
+            Each record in the order of the keys, and its TTL as in `get_ttls`, or None.
+
+        Raises:
+            TrimmedError: Retention has removed the data.
+        """
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at}
+        request = self._scope.request(state.ScanRequest, options, with_ttl=True, **fields)
+        return self._session.iterate(long_scan.records_with_ttls, request)
+
+    def replay_abridged(
+        self,
+        agent_id: str,
+        operations_max: int,
+        *,
+        start_ts: At | None = None,
+        end_ts: At | None = None,
+        limit: int | None = None,
+        last: int | None = None,
+        with_before: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> Generator[ReplayEvent, None]:
+        """Like `replay`, with only the first operations of each event, as for a list of commits.
+
+        Args:
+            agent_id: The agent; "" means the whole namespace.
+            operations_max: The number of operations that an event has at most. 0 means all.
+            start_ts: The first point to include.
+            end_ts: The last point to include.
+            limit: Yield at most this many events.
+            last: Start this many events before the end. Not allowed with `limit`.
+            with_before: Include the previous record of each key.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
+
+        Yields:
+            One event per transaction. Its `omitted_count` is the number of operations left out.
+
+        Raises:
+            TrimmedError: Retention has removed events from `start_ts` on.
+        """
+        request = requests.replay(
+            self._scope.namespace,
+            agent_id,
+            *self._scope.span(start_ts, end_ts),
+            limit=limit,
+            last=last,
+            with_before=with_before,
+            operations_max=operations_max,
+            **self._scope.read_fields(state.ReplayRequest.DESCRIPTOR.fields_by_name, options),
+        )
+        return self._session.iterate(replay.events, request)
 
     def find_expired(self, agent_id: str, keys: Iterable[str], *, at: int) -> set[str]:
         """Find the earlier values that must not be restored, because their time is over.

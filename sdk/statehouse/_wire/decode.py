@@ -127,6 +127,7 @@ def event_of(
         event.hash,
         _proof_of(event) if with_proof else None,
         user=event.user,
+        omitted_count=event.omitted_count,
     )
 
 

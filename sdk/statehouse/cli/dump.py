@@ -20,12 +20,13 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from statehouse._shared.command_line import Command
+from statehouse._shared.name_boundary import may_cut
 from statehouse._shared.private_files import replacing
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
 from statehouse._verify import body_of
 from statehouse.cli import dump_file, history_file, output
-from statehouse.cli.dump_file import Commit, Dump, Entry
+from statehouse.cli.dump_file import Commit, Dump, Entry, Selection
 from statehouse.cli.settings import (
     Point,
     Settings,
@@ -109,37 +110,24 @@ def dump(
                 settings.require_agent(agent)
         output.note(f"{count} events of {agent} up to commit {head.commit_ts}")
         return
-    snapshot = _snapshot(settings, agent, at, prefix)
-    if not partial_names:
-        _check_whole_names(snapshot, prefix)
-    if target and not snapshot.records:
-        settings.require_agent(agent)
-    if file_format == "text":
-        text = _text(snapshot)
-    else:
-        text = dump_file.to_json(client, snapshot, is_partial=bool(prefix))
+    selection = Selection(client, agent, client.as_of(at, agent).commit_ts or 0, prefix)
+    if prefix and not partial_names:
+        _check_whole_names(selection)
     with _open_output(target) as file:
-        file.write(text + "\n")
+        write = _write_text if file_format == "text" else dump_file.write_json
+        count = write(file, selection)
+        if target and not count:
+            settings.require_agent(agent)
     destination = f", in {target}" if target else ""
-    output.note(
-        f"{counted(len(snapshot.records), 'key')} of {agent} "
-        f"at commit {snapshot.commit_ts}{destination}"
-    )
+    output.note(f"{counted(count, 'key')} of {agent} at commit {selection.commit_ts}{destination}")
 
 
-def _snapshot(settings: Settings, agent: str, at: Point | None, prefix: str) -> Snapshot:
-    if not prefix:
-        return settings.client.snapshot(agent, at=at)
-    commit_ts = settings.client.as_of(at, agent).commit_ts or 0
-    records = settings.client.scan_prefix(agent, prefix, at=commit_ts)
-    return Snapshot(settings.namespace, agent, commit_ts, {row.key: row for row in records})
-
-
-def _check_whole_names(snapshot: Snapshot, prefix: str) -> None:
+def _check_whole_names(selection: Selection) -> None:
     """Keep the keys of `user-10` out of a file that is meant for `user-1`."""
     from statehouse._calls import partial_names  # Slow to import.
 
-    partial_names.check(snapshot.agent_id, prefix, snapshot.records)
+    if may_cut(selection.prefix):
+        partial_names.check(selection.agent_id, selection.prefix, selection.keys())
 
 
 def _warning_of_other_agents(
@@ -171,15 +159,20 @@ def _open_output(target: Path | None) -> Iterator[IO[str]]:
         yield file
 
 
-def _text(snapshot: Snapshot) -> str:
-    head = f"agent {snapshot.agent_id}, namespace {snapshot.namespace}"
-    lines = [output.escape(f"# {head}, commit {snapshot.commit_ts}")]
-    for key, record in snapshot.records.items():
-        encoded = json.dumps(value_to_dict(record.value), ensure_ascii=False)
-        lines.append(
-            output.escape(f"{key}  v={record.version}  commit={record.commit_ts}  {encoded}")
-        )
-    return "\n".join(lines)
+def _write_text(file: IO[str], selection: Selection) -> int:
+    """Write one line for each key, and return their number."""
+    head = f"agent {selection.agent_id}, namespace {selection.client.namespace}"
+    lines = [f"# {head}, commit {selection.commit_ts}"]
+    count = 0
+    # The heading waits for the first page, so that a refused read prints nothing.
+    for page in selection.pages():
+        for row, _ in page:
+            encoded = json.dumps(value_to_dict(row.value), ensure_ascii=False)
+            lines.append(f"{row.key}  v={row.version}  commit={row.commit_ts}  {encoded}")
+        file.writelines(output.escape(line) + "\n" for line in lines)
+        lines, count = [], count + len(page)
+    file.writelines(output.escape(line) + "\n" for line in lines)
+    return count
 
 
 # -- Loading

@@ -16,12 +16,14 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import islice
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
+import msgspec
 
 from statehouse import Snapshot, StateResult
 from statehouse.cli import output
@@ -35,6 +37,9 @@ if TYPE_CHECKING:
 
 _FORMAT: Final = 1
 _HEADER: Final = ""
+_PAGE_KEYS: Final = 32
+"""Few, because each value may be large."""
+_OUTLINE_PAGE_KEYS: Final = 4096
 _MICROSECOND: Final = timedelta(microseconds=1)
 _METADATA_FIELDS: Final = ("actor", "reason", "run_id", "tool_call_id")
 """`caused_by` and `extra` are left out: they may name commits, which another cluster lacks."""
@@ -74,38 +79,89 @@ class Dump:
 # -- Writing
 
 
-def to_json(client: Statehouse, snapshot: Snapshot, *, is_partial: bool = False) -> str:
-    """Return the dump of a snapshot. Raises ManagedKeyError if it could not be loaded."""
-    at = snapshot.commit_ts
-    header = _header_of_part(client, snapshot) if is_partial else _header(client, snapshot)
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The keys to dump. Each method reads them anew, because they need not fit in memory."""
+
+    client: Statehouse
+    agent_id: str
+    commit_ts: int
+    prefix: str
+
+    def pages(self) -> Iterator[list[tuple[StateResult, timedelta | None]]]:
+        """Yield the records with their TTLs, a few at a time."""
+        scan = self.client.tooling.scan_with_ttls(self.agent_id, self.prefix, at=self.commit_ts)
+        with closing(scan):
+            while page := list(islice(scan, _PAGE_KEYS)):
+                yield page
+
+    def outline(self) -> Iterator[StateResult]:
+        """Yield the records without their values."""
+        after = ""
+        while rows := self.client.scan_prefix(
+            self.agent_id,
+            self.prefix,
+            at=self.commit_ts,
+            after=after,
+            limit=_OUTLINE_PAGE_KEYS,
+            preview_bytes=0,
+        ):
+            yield from rows
+            after = rows[-1].key
+
+    def keys(self) -> Iterator[str]:
+        """Yield the keys."""
+        return (row.key for row in self.outline())
+
+
+def write_json(file: IO[str], selection: Selection) -> int:
+    """Write a dump, and return its number of keys.
+
+    Raises ManagedKeyError, before anything is written, if the dump could not be loaded.
+    """
+    header = _header_of_part(selection) if selection.prefix else _header(selection)
     header = {name: part for name, part in header.items() if part not in ([], None)}
-    document = {key: _record(row) | {"served_at": at} for key, row in snapshot.records.items()}
-    for key, ttl in ttls_of(client, snapshot).items():
-        document[key]["ttl_us"] = ttl // _MICROSECOND
-    return output.json_text(({_HEADER: header} if header else {}) | document, indent=2)
+    members: dict[str, Any] = {_HEADER: header} if header else {}
+    count = 0
+    for page in selection.pages():
+        for row, ttl in page:
+            record = members[row.key] = _record(row)
+            record["served_at"] = selection.commit_ts
+            if ttl is not None:
+                record["ttl_us"] = ttl // _MICROSECOND
+        # The pages are the members of one object, so only the first has a brace.
+        file.write(("," if count else "{") + _indented(members)[1:].removesuffix("\n}"))
+        members, count = {}, count + len(page)
+    file.write("\n}\n" if count else _indented(members) + "\n")
+    return count
 
 
-def _header(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
-    ownerships = client.ownerships.list(snapshot.agent_id, at=snapshot.commit_ts)
+def _indented(members: dict[str, Any]) -> str:
+    # With `indent`, the standard library does without its fast encoder.
+    return msgspec.json.format(output.json_text(members), indent=2)
+
+
+def _header(selection: Selection) -> dict[str, Any]:
+    ownerships = selection.client.ownerships.list(selection.agent_id, at=selection.commit_ts)
     for ownership in ownerships:
-        ownership.check("load", snapshot.agent_id, snapshot.records)
+        ownership.check("load", selection.agent_id, selection.keys())
     prefixes = sorted({prefix for ownership in ownerships for prefix in ownership.history})
     return {
         "ownerships": [ownership.to_dict() for ownership in ownerships],
-        **_attributes(client, snapshot),
-        "commits": list(_commits(client, snapshot, prefixes)) if prefixes else [],
+        **_attributes(selection),
+        "commits": list(_commits(selection, prefixes)) if prefixes else [],
     }
 
 
-def _header_of_part(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
+def _header_of_part(selection: Selection) -> dict[str, Any]:
     """Leave out the attributes and earlier commits, which would tell of the agent's other keys."""
-    declared = client.ownerships.list(snapshot.agent_id, at=snapshot.commit_ts)
-    ownerships = [item for item in declared if any(map(item.covers, snapshot.records))]
+    declared = selection.client.ownerships.list(selection.agent_id, at=selection.commit_ts)
+    ownerships = [item for item in declared if any(map(item.covers, selection.keys()))]
     for ownership in ownerships:
-        ownership.check("load", snapshot.agent_id, snapshot.records)
+        ownership.check("load", selection.agent_id, selection.keys())
         if ownership.history or "partial rollback" not in ownership.allows:
             raise ManagedKeyError(
-                f"the prefix selects keys of the {ownership.name} of agent {snapshot.agent_id!r},"
+                f"the prefix selects keys of the {ownership.name} of agent {selection.agent_id!r},"
                 " which can be loaded only as a whole; nothing was written. Omit --prefix, or"
                 " use --format text"
             )
@@ -128,8 +184,8 @@ def _record(row: StateResult) -> dict[str, Any]:
     return record
 
 
-def _attributes(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
-    agent, at = snapshot.agent_id, snapshot.commit_ts
+def _attributes(selection: Selection) -> dict[str, Any]:
+    client, agent, at = selection.client, selection.agent_id, selection.commit_ts
     attributes = client.get_attributes(agent, at=at)
     if not attributes:
         return {}
@@ -137,21 +193,20 @@ def _attributes(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
         if found.agent_id == agent and found.commit_ts <= at:
             return {"attributes": attributes, "sort_key": found.sort_key}
     # The index has only the present. Like the default sort key, use the time of the last write.
-    times = [row.committed_at for row in snapshot.records.values() if row.committed_at]
-    return {"attributes": attributes, "sort_key": us_of_datetime(max(times)) if times else None}
+    times_us = (us_of_datetime(row.committed_at) for row in selection.outline() if row.committed_at)
+    return {"attributes": attributes, "sort_key": max(times_us, default=None)}
 
 
-def _commits(
-    client: Statehouse, snapshot: Snapshot, prefixes: list[str]
-) -> Iterator[dict[str, Any]]:
+def _commits(selection: Selection, prefixes: list[str]) -> Iterator[dict[str, Any]]:
     """Yield what the keys with these prefixes held at each commit that wrote a current key."""
-    agent, current = snapshot.agent_id, snapshot.records
+    client, agent = selection.client, selection.agent_id
+    current = {row.key: row.commit_ts for row in selection.outline()}
     earlier: dict[str, int] = {}
-    for at in sorted({snapshot.commit_ts, *(row.commit_ts for row in current.values())}):
-        reached = {key for key in earlier if key in current and current[key].commit_ts <= at}
+    for at in sorted({selection.commit_ts, *current.values()}):
+        reached = {key for key in earlier if key in current and current[key] <= at}
         previous, earlier = earlier, {}
         for key, commit_ts in _written_at(client, agent, prefixes, at).items():
-            if key not in current or current[key].commit_ts > at:
+            if key not in current or current[key] > at:
                 earlier[key] = commit_ts
         changed = [key for key in earlier if earlier[key] != previous.get(key)]
         yield {

@@ -274,7 +274,7 @@ def headline(event: ReplayEvent) -> str:
         return event.metadata.reason
     if not event.operations:
         return "no changes to this agent"
-    first, other_count = event.operations[0], len(event.operations) - 1
+    first, other_count = event.operations[0], len(event.operations) - 1 + event.omitted_count
     verb = "deleted" if first.deleted else "wrote"
     label = format_system_change(first) if first.system_change else f"{verb} {first.key}"
     summary = f"{label} and {other_count} more" if other_count else label

@@ -53,6 +53,8 @@ CHANGES_BYTES_MAX: Final = 1024 * 1024
 CHANGES_OPERATIONS_MAX: Final = 1000
 LOG_CONTEXT_EVENTS: Final = 60
 """The log shows this many events before the selected commit, and as many after it."""
+LOG_OPERATIONS_MAX: Final = 8
+"""The log shows four operations of an event, and skips routine leases among them."""
 READS_SHOWN: Final = 16
 KEYS_PER_PAGE: Final = 200
 KEY_GROUPS_MAX: Final = 40
@@ -140,9 +142,14 @@ class NamespaceView:
     # -- Events ---------------------------------------------------------------------------------
 
     async def events(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
-        """Return an agent's events, with long values truncated."""
+        """Return an agent's events, with long values truncated.
+
+        With the option `operations_max`, each has only its first operations.
+        """
         options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options
-        return [event async for event in self.client.replay(agent_id, **options)]
+        is_abridged = "operations_max" in options
+        replay = self.client.tooling.replay_abridged if is_abridged else self.client.replay
+        return [event async for event in replay(agent_id, **options)]
 
     async def changes(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
         """Like `events`, but with the old and new values that `replay` compares, if they are few.
@@ -162,10 +169,11 @@ class NamespaceView:
             return await self.events(agent_id, **options | {"preview_bytes": COMPARED_BYTES_MAX})
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
-        """Return the events around a commit, newest first."""
+        """Return the events around a commit, newest first, with their first operations."""
+        abridged = {"operations_max": LOG_OPERATIONS_MAX, "preview_bytes": 0}
         earlier_events, later_events = await asyncio.gather(
-            self.changes(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, preview_bytes=0),
-            self.changes(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, preview_bytes=0),
+            self.changes(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, **abridged),
+            self.changes(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, **abridged),
         )
         return (earlier_events + later_events)[::-1]
 
@@ -179,9 +187,9 @@ class NamespaceView:
             total_activity,
         ) = await asyncio.gather(
             self.changes(agent_id, end_ts=at, last=1, with_reads=True),
-            # Fetch the previous event without values: only its commit_ts is needed.
-            self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
-            self.events(agent_id, start_ts=at + 1, limit=1, preview_bytes=0),
+            # Of the neighbors, only the commit_ts is needed.
+            self.events(agent_id, end_ts=at, last=2, operations_max=1, preview_bytes=0),
+            self.events(agent_id, start_ts=at + 1, limit=1, operations_max=1, preview_bytes=0),
             self.activity(agent_id, end_ts=at, columns=1),
             self.activity(agent_id, end_ts=self.head, columns=1),
         )

@@ -465,6 +465,8 @@ class Event(Struct, frozen=True, gc=False):
     erases_through: int = 0
     """For an ancestor's erasure in a fork's events: the last commit_ts inherited from it."""
     note_proof: NoteProof | None = None
+    omitted_count: int = 0
+    """The operations in scope that follow `rows`, if the reader asked for only the first."""
 
     @property
     def commit_ts(self) -> int:

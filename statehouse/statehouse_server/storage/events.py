@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, product
 
+from msgspec import structs
+
 from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
@@ -271,22 +273,28 @@ class Events:
         with_proof: bool,
         read_ahead: int,
         complete: tuple[int, int] | None = None,
+        operations_max: int = 0,
     ) -> Iterator[Event | Pause]:
         """Yields the events in scope from a scan of event rows.
 
         Reads `read_ahead` events at a time, and yields None after each batch, when nothing is
         buffered. If `complete` is a commit_ts range, trimmed history in it raises RequestError;
-        otherwise trimmed events are skipped.
+        otherwise trimmed events are skipped. With `operations_max`, an event has only its first
+        operations, and the values of the others are not read.
         """
         if complete:
             # Fail at once: a scan may pass many events before it has a batch.
             self._require_complete(scope, *complete, [])
         matches = self._matches(event_rows, scope)
+        if operations_max:
+            matches = _abridged(matches, operations_max)
         for batch in with_values(self._rows, matches, read_ahead):
             if batch is None:
                 yield None
                 continue
             batch_events = self._events(*batch, with_proof)
+            if operations_max:
+                batch_events = (_with_omitted_count(event, scope) for event in batch_events)
             if complete:
                 batch_events = iter(events := list(batch_events))
                 # Check after reading, because trimming runs concurrently.
@@ -539,6 +547,24 @@ class Events:
                 note_proof=None if note is None else proof_of(self._rows, note),
             )
             previous_ts, previous_hash = commit_ts, chain_hash
+
+
+def _abridged(matches: Iterator[Match | Pause], operations_max: int) -> Iterator[Match | Pause]:
+    yield_point = YieldPoint()
+    for match in matches:
+        if match is None:
+            yield None
+            continue
+        row, body, operations = match
+        yield row, body, operations[:operations_max]
+        # The reader paces itself by the values, but the omitted operations were decoded too.
+        if yield_point.due(rows=len(operations[operations_max:])):
+            yield None
+
+
+def _with_omitted_count(event: Event, scope: Scope) -> Event:
+    omitted_count = len(scope.operations(event.body)) - len(event.rows)
+    return structs.replace(event, omitted_count=omitted_count)
 
 
 def _next_after(key: bytes, row: bytes, expected: int) -> int:

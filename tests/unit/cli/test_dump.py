@@ -2,13 +2,15 @@
 
 import json
 import os
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from statehouse._sync.tooling import Tooling
 from statehouse.cli.dump import BATCH_KEYS_MAX
 from statehouse.models import Attached, Ownership
 
-from statehouse import Statehouse, Transaction
+from statehouse import Transaction
 from tests.helpers.commits import assert_nothing_written, commits_after
 
 
@@ -65,10 +67,36 @@ def test_dump_does_not_replace_a_pipe_or_symlink(ctl, sample_data, tmp_path):
 
 def test_failed_dump_keeps_the_old_file(ctl, fail, tmp_path):
     (tmp_path / "dump.json").write_text("old")
-    fail(Statehouse, "snapshot", OSError("disk error"))
+    fail(Tooling, "scan_with_ttls", OSError("disk error"))
     result = ctl("dump", "a", "-o", tmp_path / "dump.json")
     assert (result.code, result.err) == (1, "Error: disk error\n")
     assert (tmp_path / "dump.json").read_text() == "old"
+
+
+def test_a_dump_of_many_pages_is_one_indented_document(ctl, client):
+    values = {f"k{number:03}": {"n": [number, {}, "é\n}"], "x": 1e-7} for number in range(100)}
+    with client.begin_transaction() as tx:
+        for key, value in values.items():
+            tx.put("a", key, value)
+    text = ctl("dump", "a").out
+    document = json.loads(text)
+    assert {key: record["value"] for key, record in document.items()} == values
+    assert text == json.dumps(document, indent=2, ensure_ascii=False) + "\n"
+
+
+@pytest.mark.parametrize("file_format", ["json", "text"])
+def test_a_dump_does_not_hold_the_agent_in_memory(ctl, client, tmp_path, file_format):
+    for start in range(0, 2400, 200):
+        with client.begin_transaction() as tx:
+            for number in range(start, start + 200):
+                tx.put("a", f"k{number}", "x" * 10_000)
+    tracemalloc.start()
+    try:
+        ctl("dump", "a", "--format", file_format, "-o", tmp_path / "dump")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < (tmp_path / "dump").stat().st_size / 2
 
 
 def test_load_restores_a_dump(ctl, client, sample_data):

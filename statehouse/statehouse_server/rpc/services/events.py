@@ -41,6 +41,8 @@ class EventScope:
     """Filters `with_reads` by this caller's permissions. None disables filtering."""
     checks_notes: bool = False
     """Whether the client can check the proof of a commit whose note is stored apart."""
+    operations_max: int = 0
+    """Each event has only its first operations in scope. 0 for all."""
 
     @property
     def is_indexed(self) -> bool:
@@ -68,6 +70,7 @@ class EventScope:
             complete=self.complete,
             follows=self.follows,
             read_ahead=batch_size,
+            operations_max=self.operations_max,
             truncate=self._truncate,
         )
         if self.with_proof and not self.checks_notes:

@@ -8,6 +8,9 @@ from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import VersionRow
 from statehouse_server.rpc.backend import StateView
 
+_CACHED_MAX = 65_536
+"""How many commits and actions a scan keeps in memory."""
+
 
 class Lifetime(NamedTuple):
     """A value's TTL in microseconds, or 0 for none, and whether it has expired."""
@@ -26,11 +29,14 @@ class Lifetimes:
         self._at = at
         self._removed_at = view.removed_at(namespace, agent_id, at)
         self._actions_by_commit: dict[int, dict[tuple[str, str, int], ActionRow]] = {}
+        self._cached_count = 0
 
     def own_ttl_us(self, record: Record) -> int:
         """The TTL with which the agent wrote a value. An inherited value has none."""
         if record.commit_ts <= self._removed_at:
             return 0  # Inherited, perhaps from an earlier generation with the same name.
+        if not self._actions(record.commit_ts):
+            return 0
         return self._action(self._agent_id, record).ttl_us
 
     def of(self, record: Record, now_us: int) -> Generator[Pause, None, Lifetime]:
@@ -83,10 +89,14 @@ class Lifetimes:
         """The actions of a commit in the namespace, by agent, key and version."""
         actions = self._actions_by_commit.get(commit_ts)
         if actions is None:
+            if self._cached_count > _CACHED_MAX:
+                self._actions_by_commit.clear()
+                self._cached_count = 0
             actions = self._actions_by_commit[commit_ts] = {}
             event = self._view.event(commit_ts)
             if event is not None and event.body.actions:
                 for row, action in zip(event.rows, event.actions, strict=True):
                     if action is not None and row.namespace == self._namespace:
                         actions[row.agent_id, row.key, row.version] = action
+            self._cached_count += 1 + len(actions)
         return actions

@@ -48,7 +48,7 @@ def event_field(event: Event) -> bytes:
     """Encode an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values
     needs_slow_path = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
-    if needs_slow_path or event.erases_through or event.context is not None:
+    if needs_slow_path or event.erases_through or event.omitted_count or event.context is not None:
         message = state_pb2.Event()
         state.fill_event(message, event)
         return _length_delimited(b"\x0a", message.SerializeToString())

@@ -1,0 +1,75 @@
+"""The reads behind `dump` and the console's log, whose memory and size do not follow the agent."""
+
+from datetime import timedelta
+
+import pytest
+from statehouse._session.session import Session
+from statehouse.errors import InvalidRequestError
+from statehouse_proto.v2 import state_pb2
+
+from statehouse import Statehouse
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def client(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.fixture(params=["current node", "node that ignores the new fields"])
+def any_node(request, monkeypatch):
+    stream = Session.stream
+
+    def without_new_fields(self, name, address, message, *limits):
+        if isinstance(message, state_pb2.ScanRequest | state_pb2.ReplayRequest):
+            message = type(message).FromString(message.SerializeToString())
+            message.ClearField("with_ttl" if name == "Scan" else "operations_max")
+        return stream(self, name, address, message, *limits)
+
+    if request.param != "current node":
+        monkeypatch.setattr(Session, "stream", without_new_fields)
+
+
+@pytest.mark.usefixtures("any_node")
+def test_an_abridged_replay_has_the_first_operations_in_scope_and_counts_the_rest(client, agent_id):
+    client.put(agent_id, "k1", "old")
+    with client.begin_transaction() as tx:
+        tx.put(f"{agent_id}-other", "unrelated", 0)
+        for number in range(600):
+            tx.put(agent_id, f"k{number}", number, ttl=HOUR if number == 1 else None)
+    small, bulk = client.tooling.replay_abridged(agent_id, 2, with_before=True)
+    whole = list(client.replay(agent_id, with_before=True))
+    assert small == whole[0]
+    assert bulk.operations == whole[1].operations[:2]
+    assert (bulk.operations[1].before.value, bulk.omitted_count) == ("old", 598)
+    (last,) = client.tooling.replay_abridged(agent_id, 1, last=1)
+    assert (last.commit_ts, last.omitted_count) == (tx.commit_ts, 599)
+
+
+def test_a_proof_cannot_be_abridged(client, agent_id):
+    request = state_pb2.ReplayRequest(
+        namespace="default", agent_id=agent_id, operations_max=1, with_proof=True
+    )
+    with pytest.raises(InvalidRequestError, match="whole events"):
+        client._session.run(lambda session: session.collect(request))
+
+
+@pytest.mark.usefixtures("any_node")
+def test_a_long_scan_has_the_records_and_ttls_of_one_commit(client, agent_id):
+    large = b"x" * 3_000_000
+    with client.begin_transaction() as tx:
+        for number in range(600):
+            tx.put(agent_id, f"k{number:03}", "v" * 2000, ttl=HOUR if number % 7 == 0 else None)
+    client.put(agent_id, "k300/large", large, ttl=2 * HOUR)
+    expected = client.snapshot(agent_id).records
+    scan = client.tooling.scan_with_ttls(agent_id)
+    rows = [next(scan)]
+    client.put(agent_id, "k599", "written during the scan")
+    rows += scan
+    assert [(row.key, row.value) for row, _ in rows] == [
+        (key, row.value) for key, row in expected.items()
+    ]
+    ttls = {f"k{number:03}": HOUR for number in range(0, 600, 7)} | {"k300/large": 2 * HOUR}
+    assert {row.key: ttl for row, ttl in rows if ttl} == ttls
