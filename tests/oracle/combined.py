@@ -156,7 +156,13 @@ class Scenario:
         self.node.clock_offset_s += DOWNTIME_S
 
     def restore(self, *options):
-        self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
+        try:
+            self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
+        except RuntimeError as error:
+            # With an erasure log, a backup that has outlived a retention rule is restored, but
+            # the command fails so that the operator repeats later requests.
+            if "--erased" not in options or "older than these retention rules" not in str(error):
+                raise
         self.node.clock_offset_s += DOWNTIME_S  # The restore restarted the TTLs.
 
     def restore_point(self, earlier_model):
