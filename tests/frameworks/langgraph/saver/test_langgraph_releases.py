@@ -5,7 +5,7 @@ import operator
 import re
 import sqlite3
 from collections import deque
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Annotated, TypedDict
 from unittest import mock
@@ -17,13 +17,21 @@ from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.ephemeral_value import EphemeralValue
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from statehouse.errors import LostValueError
 from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._format.layout import delta_channels
+from statehouse.integrations.langgraph._format.layout import (
+    DELTA_COUNTERS,
+    delta_channels,
+    without_inherited,
+)
 from statehouse.integrations.langgraph._saver import rebuilt, undeclared
+from statehouse.integrations.langgraph._saver.cache import GraphCache
+from statehouse.integrations.langgraph._saver.parent import Parent
+from statehouse.integrations.langgraph._saver.records import Codec
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.races.node import Node
@@ -116,17 +124,100 @@ def test_a_rollback_never_returns_to_a_state_whose_unlisted_channel_was_pruned(c
     assert files_of(saver) == [0, 4]
 
 
-async def test_a_branch_from_before_a_prune_is_not_read_or_exported_as_empty(
+@pytest.mark.parametrize("serde", [None, SERDE], ids=["plain text", "encrypted"])
+def test_time_travel_to_a_state_whose_channel_was_pruned_is_refused(client, serde):
+    saver = StatehouseSaver(client, serde=serde)
+    prune_the_history_of_run_3(saver)
+    history = list(saver.list(THREAD))
+    points = [saved.config for saved in history if saved.metadata["run_id"] == "run 3"]
+    assert len(points) > 1
+    for point in points:
+        with pytest.raises(LostValueError, match="the new checkpoint was rejected"):
+            release(saver).invoke({"log": [5]}, point)
+        with pytest.raises(LostValueError, match="the new checkpoint was rejected"):
+            release(saver).update_state(point, {"log": [5]}, as_node="bot")
+    assert [saved.config for saved in saver.list(THREAD)] == [saved.config for saved in history]
+    take_turns(release(saver, notes=delta(), files=delta()), [6])
+    assert files_of(saver) == [0, 4, 6]
+
+
+@pytest.mark.parametrize("last_call", ["invoke", "update_state"])
+def test_time_travel_to_a_pruned_threads_oldest_checkpoint_works(client, last_call):
+    """`hint` has a version and no value there, like a channel whose history is lost."""
+    saver = StatehouseSaver(client)
+    app = release(saver)
+    take_turns(app, [0], ["log"])
+    if last_call == "update_state":
+        app.invoke({"log": []}, THREAD, interrupt_before=["bot"])
+        app.update_state(THREAD, {"log": []}, as_node="bot")  # This empties `hint`.
+    saver.prune(["t"])
+    kept = saver.get_tuple(THREAD).config
+    take_turns(app, [1], ["log"])
+    assert release(StatehouseSaver(client)).invoke({"log": ["again"]}, kept)["log"] == [0, "again"]
+    saver.prune(["t"])
+    assert len(list(saver.list(THREAD))) == 1
+
+
+def listed_in_latest(client):
+    """Return the delta channels that the node finds in the latest checkpoint."""
+    (record,) = client.scan_prefix("t", "langgraph/checkpoint/", limit=1, reverse=True)
+    return set(delta_channels(Codec(JsonPlusSerializer()).metadata(record.value["metadata"])))
+
+
+@pytest.mark.parametrize("is_cold", [False, True], ids=["warm", "cold"])
+def test_a_checkpoint_lists_a_channel_that_its_graph_lacks_and_no_emptied_one(client, is_cold):
+    saver = StatehouseSaver(client)
+    take_turns(release(saver, files=delta()), [0])
+    with mock.patch.object(GraphCache, "get", return_value=None) if is_cold else nullcontext():
+        take_turns(release(saver), [1], ["log"])
+        assert listed_in_latest(client) == {"files"}
+        release(saver).update_state(THREAD, {"log": [2]})
+        assert listed_in_latest(client) == {"files"}
+        take_turns(release(saver, files=PLAIN), [3])
+        assert listed_in_latest(client) == set()
+
+
+def test_an_update_that_first_writes_a_channel_passes_it_on(client):
+    """Before 1.2.13, LangGraph does not list the channels of an update."""
+    saver = StatehouseSaver(client)
+    take_turns(release(saver), [0], ["log"])
+    release(saver, files=delta()).update_state(THREAD, {"files": [1]}, as_node="bot")
+    take_turns(release(saver), [2], ["log"])
+    assert "files" in listed_in_latest(client) or "files" in saver.get(THREAD)["channel_values"]
+    saver.prune(["t"])
+    assert files_of(saver) == [1]
+
+
+def test_a_warm_step_reads_nothing_to_pass_a_channel_on(client, monkeypatch):
+    saver = StatehouseSaver(client)
+    take_turns(release(saver, files=delta()), [0])
+    monkeypatch.delattr(Parent, "read_surroundings")
+    monkeypatch.delattr(Parent, "record")
+    take_turns(release(saver), [1, 2], ["log"])
+    assert listed_in_latest(client) == {"files"}
+
+
+async def test_neither_langgraph_nor_an_export_sees_an_inherited_channel(
     client, url, tmp_path, monkeypatch
 ):
+    def counters_after_turns(saver):
+        take_turns(release(saver, files=delta(), notes=delta()), [0], ["files", "notes"])
+        take_turns(release(saver, notes=delta()), [1], ["notes"])
+        take_turns(release(saver), [2], ["log"])
+        return counters_of(saver)
+
+    def counters_of(saver):
+        states = [saver.get_tuple(THREAD), *saver.list(THREAD)]
+        return [saved.metadata.get(DELTA_COUNTERS) for saved in states]
+
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
-    saver = StatehouseSaver(client)
-    run_3 = await asyncio.to_thread(prune_the_history_of_run_3, saver)
-    await asyncio.to_thread(release(saver).invoke, {"log": [5]}, run_3)
-    with pytest.raises(LostValueError):
-        await asyncio.to_thread(files_of, saver)
+    saver, expected = StatehouseSaver(client), counters_after_turns(InMemorySaver())
+    assert await asyncio.to_thread(counters_after_turns, saver) == expected
+    assert listed_in_latest(client) == {"files", "notes"}
     result = await transfer(cli.export, tmp_path / "export.sqlite", url)
-    assert (result.exit_code, "thread t: not copied" in result.output) == (1, True), result.output
+    assert result.exit_code == 0, result.output
+    with sqlite_saver(tmp_path / "export.sqlite") as exported:
+        assert counters_of(exported) == expected
 
 
 @pytest.mark.parametrize("files", [delta(), PLAIN], ids=["delta", "plain"])
@@ -195,19 +286,30 @@ async def test_retention_keeps_the_snapshot_of_an_imported_branch_that_lacks_it(
             assert await asyncio.to_thread(files_of, saver) == [0, 1, 2]
 
 
-async def test_a_trimmed_channel_of_encrypted_sqlite_is_not_read_or_exported_as_empty(tmp_path):
+@pytest.mark.parametrize("frequency", [1, 50], ids=["with a snapshot", "without one"])
+@pytest.mark.parametrize("lacked", ["before the import", "after the import", "on a branch"])
+async def test_retention_keeps_a_channel_of_encrypted_sqlite(tmp_path, lacked, frequency):
     with sqlite_saver(tmp_path / "old.sqlite", SERDE) as source:
-        take_turns(release(source, files=delta()), [0])
+        take_turns(release(source, files=delta(frequency)), [0])
+        fork_point = source.get_tuple(THREAD).config
+        if lacked != "after the import":
+            take_turns(release(source), [1], ["log"])
+        if lacked == "on a branch":
+            release(source).invoke({"log": [2]}, fork_point)
     async with Node(tmp_path / "node").running() as node:
-        await transfer(cli.main, tmp_path / "old.sqlite", node.address)
+        for expected in ("imported, 0 already present", "0 checkpoints imported"):
+            result = await transfer(cli.main, tmp_path / "old.sqlite", node.address)
+            assert (result.exit_code, expected in result.output) == (0, True), result.output
+        await node.trim([node.client])
         with StatehouseSaver(node.address, serde=SERDE) as saver:
-            await asyncio.to_thread(take_turns, release(saver), [1], ["log"])
+            await asyncio.to_thread(take_turns, release(saver), [3], ["log"])
             await node.trim([node.client])
-            with pytest.raises(LostValueError):
-                await asyncio.to_thread(files_of, saver)
+            assert await asyncio.to_thread(files_of, saver) == [0]
         serde = "tests.frameworks.langgraph.saver.test_langgraph_releases:SERDE"
         result = await transfer(cli.export, tmp_path / "new.sqlite", node.address, "--serde", serde)
-    assert (result.exit_code, "thread t: not copied" in result.output) == (1, True), result.output
+    assert result.exit_code == 0, result.output
+    with sqlite_saver(tmp_path / "new.sqlite", SERDE) as exported:
+        assert files_of(exported) == [0]
 
 
 @pytest.mark.parametrize("serde", [None, SERDE], ids=["plain text", "encrypted"])
@@ -268,7 +370,7 @@ def test_a_parent_is_named_only_while_it_exists(client):
 @pytest.mark.parametrize("is_rescued", [True, False], ids=["get it back", "go on without it"])
 def test_the_changelogs_recipes_for_an_emptied_channel(client, monkeypatch, is_rescued):
     async def listed_only(_client, _codec, _graph, record):
-        return set(delta_channels(record.value["metadata"]))
+        return set(delta_channels(without_inherited(record.value["metadata"])))
 
     saver = StatehouseSaver(client)
     write_files_then_lack_them(saver)

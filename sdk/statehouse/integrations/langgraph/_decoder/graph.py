@@ -46,6 +46,7 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     time_of_id,
     unpack_records,
+    without_inherited,
     without_value,
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
@@ -626,7 +627,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             descriptors=record.values,
             versions=as_dict(record.channel_versions),
             versions_seen=as_dict(record.versions_seen),
-            metadata=as_dict(metadata),
+            metadata=without_inherited(as_dict(metadata)),
             metadata_loss=metadata if isinstance(metadata, Placeholder) else None,
             format=record.v,
             tags=as_list(record.run_tags),

@@ -65,9 +65,9 @@ class Put:
         """
         client, codec, graph = self.client, self.codec, self.graph
         parent = Parent(client, graph, self.checkpoint.parent_id, self._cached_parent())
-        new, guards = await self._read_parent(parent)
+        new, inherited, guards = await self._read_parent(parent)
         tag = await self._tag_for(parent, new)
-        new = await undeclared.carry_over(parent, codec, new)
+        new = (await undeclared.carry_over(parent, codec, new)).inheriting(inherited)
         try:
             planned = plan(graph, *await read_base(parent, codec, new, guards))
             return await writer.commit(
@@ -89,30 +89,40 @@ class Put:
         parent = location_of(self.client).cluster_id, self.checkpoint.parent_id
         return state if state and (state.cluster_id, state.checkpoint_id) == parent else None
 
-    async def _read_parent(self, parent: Parent) -> tuple[Checkpoint, Guards]:
-        """Check that the checkpoint may follow its parent, and settle which channels it has."""
-        new, run = self.checkpoint, self.run
-        # With a cached state, the commit requires its parent to be still the latest checkpoint.
-        # Any deletion or erasure of the thread breaks that, so it needs no fence as well.
-        fence, versions = None, {}
-        if not parent.is_latest:
-            fence, versions = run.fence if run else None, await self.read_versions()
-        if not parent.id or (parent.is_latest and not checkpoint_ids.precedes(new.id, parent.id)):
-            new = await undeclared.without_unwritten(parent, new)
-            return new, Guards(with_callers(fence, run), versions)
+    async def _read_parent(self, parent: Parent) -> tuple[Checkpoint, set[str], Guards]:
+        """Check that the checkpoint may follow its parent, and settle which channels it has.
 
+        Also returns the delta channels that it inherits.
+        """
+        new, run, state = self.checkpoint, self.run, parent.state
+        if state is not None and not _needs_reads(new, state):
+            # The commit requires the parent to be still the latest checkpoint. Any deletion or
+            # erasure of the thread breaks that, so it needs no fence as well.
+            new = await undeclared.without_unwritten(parent, new)
+            inherited = rebuilt.from_parent(new, state.delta_versions, state.value_versions)
+            return new, inherited, Guards(with_callers(None, run))
+
+        fence, versions = None, {}
+        if state is None:
+            fence, versions = run.fence if run else None, await self.read_versions()
+        if not parent.id:
+            return new, set(), Guards(with_callers(fence, run), versions)
         found = await parent.read_surroundings(new.id)
         parent_fence = await fence_at(self.client, self.graph.thread, found.parent)
         if run and not found.parent.exists:
             # A run sends its next checkpoint even if the fence has rejected the previous one.
             await run.fence.verify(self.client)
         new = await undeclared.without_unwritten(parent, new)
-        channels = await rebuilt.of_new(self.client, self.codec, self.graph, new, found.parent)
-        new = replace(new, unlisted_deltas=frozenset(channels - new.deltas))
+        deltas = await rebuilt.of_new(self.client, self.codec, self.graph, new, found.parent)
+        new = replace(new, unlisted_deltas=frozenset(deltas.channels - new.deltas))
         versions |= self._required_by_deltas(new, found)
         checkpoint_ids.check_order(self.graph, new.id, parent.id, found)
         read_at = found.parent.served_at if found.parent.exists else 0
-        return new, Guards(with_callers(fence or parent_fence, run), versions, read_at)
+        return (
+            new,
+            deltas.certain,
+            Guards(with_callers(fence or parent_fence, run), versions, read_at),
+        )
 
     def _required_by_deltas(self, new: Checkpoint, found: Surroundings) -> dict[str, int]:
         """Return the parent's key and version, if a checkpoint cannot be read without its parent.
@@ -147,3 +157,9 @@ class Put:
         # cached state the next attempt would store all of the graph's values again.
         if {conflict.key for conflict in error.conflicts} != {STOPPED}:
             self.cache.discard(self.graph)
+
+
+def _needs_reads(new: Checkpoint, parent: GraphState) -> bool:
+    """Return whether a checkpoint must be checked against the stored ones despite the cache."""
+    is_out_of_order = checkpoint_ids.precedes(new.id, parent.checkpoint_id)
+    return is_out_of_order or rebuilt.needs_ancestors(new, parent)

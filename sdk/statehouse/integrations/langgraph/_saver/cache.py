@@ -23,12 +23,16 @@ from statehouse.integrations.langgraph._format.layout import (
     NEWEST,
     GraphKeys,
     Serialized,
-    delta_channels,
     without_value,
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Rows
-from statehouse.integrations.langgraph._saver.checkpoint import GraphState, keys_of, value_versions
+from statehouse.integrations.langgraph._saver.checkpoint import (
+    GraphState,
+    delta_versions,
+    keys_of,
+    value_versions,
+)
 from statehouse.integrations.langgraph._saver.orphans import existing
 from statehouse.integrations.langgraph._saver.reader import (
     DECODING_ERRORS,
@@ -187,7 +191,8 @@ def decode_latest(
         values[name], channels[name] = value, (codec.plaintext_digest(value), layout)
     checkpoint = checkpoint_of(codec, graph, record, values, writes, has_parent=latest.has_parent)
     referenced = keys_of(graph, channels)
-    deltas = set(delta_channels(checkpoint.metadata)).difference(values)
+    listed = delta_versions(record.value, codec.metadata(record.value["metadata"]))
+    deltas = listed.keys() - values.keys()
     deltas |= without_value(record.value.get("channel_versions", ()), values)
     prefixes = tuple(prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name)))
     keys = [row.key for row in latest.channels if not row.key.startswith(prefixes)]
@@ -198,7 +203,7 @@ def decode_latest(
             channels[name] = None, layout_of_chunks(parts, layouts.get(name))
     stored = newest.value, newest.version, newest.served_at, channels, tuple(orphaned)
     contents = rows, messages, value_versions(record.value)
-    return checkpoint, GraphState(*stored, *contents, latest.cluster_id)
+    return checkpoint, GraphState(*stored, *contents, latest.cluster_id, listed)
 
 
 def _size_bytes(rows: Rows, messages: Iterable[message_lists.Known]) -> int:

@@ -8,12 +8,14 @@ from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import (
     BRANCH,
+    DELTA_COUNTERS,
     JOIN,
     LARGE_METADATA,
     RESTORED_SEEDS,
     SENDS,
     GraphKeys,
     delta_channels,
+    with_inherited,
     without_value,
 )
 from statehouse.integrations.langgraph._saver import message_lists
@@ -24,13 +26,7 @@ StoredChannels = dict[str, tuple[bytes | None, Layout]]
 """For each channel, the `Codec.plaintext_digest` of its value, and how the value is stored."""
 
 METADATA_BYTES_MAX: Final = 250_000
-_LANGGRAPH_METADATA_FIELDS: Final = (
-    "source",
-    "step",
-    "parents",
-    "run_id",
-    "counters_since_delta_snapshot",
-)
+_LANGGRAPH_METADATA_FIELDS: Final = ("source", "step", "parents", "run_id", DELTA_COUNTERS)
 """LangGraph's own fields, which the saver reads from the record."""
 
 
@@ -55,6 +51,8 @@ class GraphState:
     """The name and LangGraph's version of each channel that the checkpoint has a value of."""
     cluster_id: str = ""
     """Where `version` and `current_at` apply. A restored cluster has a new id, and reuses both."""
+    delta_versions: Mapping[str, Any] = field(default_factory=dict)
+    """LangGraph's version of each delta channel that the checkpoint lists, or None."""
 
     def without_contents(self) -> Self:
         """Return only what the next checkpoint needs in order to reuse the stored chunks."""
@@ -123,6 +121,13 @@ class Checkpoint:
         """Return the checkpoint with other values."""
         return replace(self, content=self.content | {"channel_values": values})
 
+    def inheriting(self, channels: set[str]) -> Self:
+        """List those of these channels that have no value, so that nobody has to infer them."""
+        inherited = channels.difference(self.values, delta_channels(self.metadata))
+        if not inherited:
+            return self
+        return replace(self, metadata=with_inherited(self.metadata, inherited))
+
     def with_small_metadata(self, codec: Codec) -> Self:
         """Move large metadata fields to a channel, so that unchanged ones are stored only once."""
         if len(to_bytes(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
@@ -148,6 +153,12 @@ def value_versions(record: Mapping[str, Any]) -> frozenset[tuple[str, Any]]:
     """Return `GraphState.value_versions`, given a checkpoint's record."""
     versions = record.get("channel_versions", {})
     return frozenset((name, versions[name]) for name in record["values"] if name in versions)
+
+
+def delta_versions(record: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `GraphState.delta_versions`, given a checkpoint's record and its stored metadata."""
+    versions = record.get("channel_versions", {})
+    return {name: versions.get(name) for name in delta_channels(metadata)}
 
 
 def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:

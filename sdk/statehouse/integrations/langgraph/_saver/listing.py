@@ -31,6 +31,7 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     id_after,
     quoted,
+    without_inherited,
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._saver.reader import (
@@ -178,7 +179,7 @@ async def metadata_of(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
 ) -> dict[str, Any]:
     """Return all the metadata of a checkpoint."""
-    metadata: dict[str, Any] = codec.metadata(record.value["metadata"])
+    metadata = without_inherited(codec.metadata(record.value["metadata"]))
     if LARGE_METADATA in record.value["values"]:
         with suppress(LostValueError):  # Such a checkpoint is not listed anyway.
             metadata = metadata | await load_channel(client, codec, graph, record, LARGE_METADATA)

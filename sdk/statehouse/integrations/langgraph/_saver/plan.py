@@ -26,6 +26,7 @@ from statehouse.integrations.langgraph._saver.checkpoint import (
     Checkpoint,
     GraphState,
     StoredChannels,
+    delta_versions,
     keys_of,
     value_versions,
 )
@@ -60,6 +61,7 @@ class NextState(NamedTuple):
     new_rows: dict[str, Encoded]
     messages: Mapping[str, Known]
     value_versions: frozenset[tuple[str, object]]
+    delta_versions: Mapping[str, object]
 
     def committed(self, version: int, commit_ts: int, time_us: int, cluster_id: str) -> GraphState:
         """Return the state, given the new version of `GraphKeys.newest`, and its commit."""
@@ -76,6 +78,7 @@ class NextState(NamedTuple):
             messages=self.messages,
             value_versions=self.value_versions,
             cluster_id=cluster_id,
+            delta_versions=self.delta_versions,
         )
 
 
@@ -149,6 +152,7 @@ def plan(graph: GraphKeys, base: Base, draft: Draft) -> Plan:
             new_rows=rows,
             messages=draft.messages,
             value_versions=value_versions(record),
+            delta_versions=delta_versions(record, new.metadata),
         ),
         new_bytes=new_bytes,
     )

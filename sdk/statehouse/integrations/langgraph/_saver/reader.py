@@ -39,6 +39,7 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_channels,
     stored_writes,
     unpack_records,
+    without_inherited,
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
@@ -456,7 +457,7 @@ def checkpoint_of(
     return CheckpointTuple(
         graph.config(content["id"]),
         cast("Checkpoint", values.get(WHOLE_CHECKPOINT) or {**content, "channel_values": values}),
-        cast("CheckpointMetadata", {**codec.metadata(metadata), **large_metadata}),
+        cast("CheckpointMetadata", without_inherited(codec.metadata(metadata)) | large_metadata),
         graph.config(parent_id) if has_parent else None,
         writes,
     )

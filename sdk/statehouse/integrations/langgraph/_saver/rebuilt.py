@@ -11,6 +11,10 @@ only with a write or a snapshot, so the proof has two parts:
 - A run has since left it unlisted. This is needed because the write of an update can get lost.
 
 The second part alone proves nothing, because that run's graph may lack the channel.
+
+That proof needs the ancestors, which a prune deletes and the node's retention does not read. So a
+new checkpoint *inherits* such channels: it lists them with its own; see `with_inherited`. It leaves
+out only a doubtful one, which has the first part of the proof and still lacks the second.
 """
 
 from collections.abc import AsyncGenerator, Container, Iterable, Mapping
@@ -20,12 +24,14 @@ from typing import Any, NamedTuple
 from statehouse import AsyncStatehouse, StateResult
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.layout import (
+    WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
     is_step_of_run,
+    without_inherited,
     without_value,
 )
-from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint
+from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, GraphState
 from statehouse.integrations.langgraph._saver.reader import (
     read_ancestors,
     sorted_writes,
@@ -39,12 +45,60 @@ class _Outline(NamedTuple):
 
     versions: Mapping[str, Any]
     values: Container[str]
-    metadata: Mapping[str, Any]
+    metadata: dict[str, Any]
     parent_id: str | None
 
     @property
     def listed(self) -> set[str]:
         return set(delta_channels(self.metadata))
+
+    def listed_for(self, child: "_Outline") -> set[str]:
+        """Return the channels whose write may have been lost, if a child has changed them.
+
+        A run changes only channels that its graph declares, and lists those that are deltas.
+        """
+        is_run = is_step_of_run(child.metadata)
+        return set(delta_channels(without_inherited(self.metadata))) if is_run else self.listed
+
+
+class Rebuilt(NamedTuple):
+    """The channels that a checkpoint may rebuild. It inherits only the certain ones."""
+
+    certain: set[str]
+    doubtful: set[str]
+
+    @property
+    def channels(self) -> set[str]:
+        """All of them."""
+        return self.certain | self.doubtful
+
+
+def from_parent(
+    new: Checkpoint, delta_versions: Mapping[str, Any], value_versions: Container[tuple[str, Any]]
+) -> set[str]:
+    """Return the channels that a checkpoint inherits, as far as its parent's record shows them.
+
+    The arguments are the parent's; see `GraphState`.
+    """
+    if WHOLE_CHECKPOINT in new.values:  # Its versions and values are encrypted.
+        return set(delta_versions)
+    inherited, is_run = set(), is_step_of_run(new.metadata)
+    for name in new.without_value:
+        version = new.versions[name]
+        is_listed = name in delta_versions and (delta_versions[name] == version or not is_run)
+        if is_listed or (name, version) in value_versions:
+            inherited.add(name)
+    return inherited
+
+
+def needs_ancestors(new: Checkpoint, parent: GraphState) -> bool:
+    """Return whether `from_parent` may miss a channel. It misses none in a step of a run."""
+    if WHOLE_CHECKPOINT in parent.channels:
+        return bool(new.without_value - new.deltas)
+    if new.metadata.get("source") != "update":
+        return False
+    unlisted = new.without_value.difference(new.deltas, parent.delta_versions)
+    return not unlisted.isdisjoint(new.changed)
 
 
 async def of_record(
@@ -65,12 +119,12 @@ async def of_record(
     `at` is the commit_ts at which to read the ancestors.
     """
     outline = await _outline_of(client, codec, graph, record)
-    return await _unproven(client, codec, graph, outline, is_intact=is_intact, at=at)
+    return (await _unproven(client, codec, graph, outline, is_intact=is_intact, at=at)).channels
 
 
 async def of_new(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, new: Checkpoint, parent: StateResult
-) -> set[str]:
+) -> Rebuilt:
     """Return the channels that a new checkpoint may rebuild, given the row of its parent."""
     outline = _Outline(new.versions, new.values, new.metadata, new.parent_id)
     if parent.exists:
@@ -81,7 +135,7 @@ async def of_new(
         with suppress(TrimmedError):
             if (await client.get_state(graph.thread, parent.key, at=at, preview_bytes=0)).exists:
                 return await _unproven(client, codec, graph, outline, is_intact=True, at=at)
-    return new.without_value
+    return Rebuilt(set(), new.without_value)
 
 
 async def _unproven(
@@ -93,35 +147,39 @@ async def _unproven(
     is_intact: bool,
     at: int | None = None,
     known: Iterable[Any] = (),
-) -> set[str]:
+) -> Rebuilt:
     """Follow each channel without a value back to the last change of its version.
 
     `known` has records that need no read.
     """
     rebuilt = {name for name in checkpoint.listed if name not in checkpoint.values}
     undecided = without_value(checkpoint.versions, checkpoint.values) - rebuilt
+    doubtful = set[str]()
     if not undecided:
-        return rebuilt
+        return Rebuilt(rebuilt, doubtful)
     child, has_run_since = checkpoint, is_step_of_run(checkpoint.metadata)
     async with aclosing(_parents(client, codec, graph, checkpoint, at, known)) as parents:
         async for parent_id, parent in parents:
             changed = {
                 name for name in undecided if child.versions[name] != parent.versions.get(name)
             }
-            if changed and has_run_since:
+            if changed:
                 rows = await client.scan_prefix(graph.thread, graph.writes(parent_id), at=at)
                 written = {write.channel for write in sorted_writes(rows)}
-                undecided -= changed - written - parent.listed
+                cleared = changed - written - parent.listed_for(child)
+                undecided -= cleared
+                if not has_run_since:
+                    doubtful |= cleared
             for name in undecided:
                 if name in changed or name in parent.values or name in parent.listed:
                     rebuilt.add(name)
             undecided -= rebuilt
             if not undecided:
-                return rebuilt
+                return Rebuilt(rebuilt, doubtful)
             child, has_run_since = parent, has_run_since or is_step_of_run(parent.metadata)
     # The walk has ended at a missing ancestor, or at the first checkpoint, which no write precedes.
     is_proven = is_intact if child.parent_id else has_run_since
-    return rebuilt if is_proven else rebuilt | undecided
+    return Rebuilt(rebuilt, doubtful if is_proven else doubtful | undecided)
 
 
 async def _parents(

@@ -35,6 +35,7 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_channels,
     stored_writes,
     unpack_records,
+    without_inherited,
     without_value,
 )
 from statehouse.integrations.langgraph._saver import rebuilt
@@ -334,7 +335,7 @@ class SourceThread:
     def _converted(self, ns: str, record: Any, values: dict[str, Serialized]) -> SavedCheckpoint:
         stored = record.value
         fields = widened({name: stored[name] for name in stored if name not in RECORD_FIELDS})
-        metadata = self._metadata_of(record)
+        metadata = without_inherited(self._metadata_of(record))
         if LARGE_METADATA in values:
             metadata = metadata | self._metadata(values.pop(LARGE_METADATA))
         added = stored.get(RUN_METADATA, ())

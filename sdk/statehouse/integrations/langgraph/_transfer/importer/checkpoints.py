@@ -39,12 +39,18 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     time_of_id,
     unpack_records,
+    without_inherited,
 )
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS
-from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver import rebuilt, writer
 from statehouse.integrations.langgraph._saver.base import read_base
-from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, GraphState
+from statehouse.integrations.langgraph._saver.checkpoint import (
+    Checkpoint,
+    GraphState,
+    delta_versions,
+    value_versions,
+)
 from statehouse.integrations.langgraph._saver.group_commit import takes_results, task_result
 from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.plan import plan
@@ -87,7 +93,8 @@ class _Copy:
         # Compare the record without what the saver adds to it, and then the channels' values.
         added = ("names", RESTORED_SEEDS)
         fields = {name: part for name, part in self.record.value.items() if name not in added}
-        if fields | {"values": {}} != checkpoint.record(_CODEC.plain(checkpoint.metadata), {}):
+        fields |= {"values": {}, "metadata": without_inherited(fields["metadata"])}
+        if fields != checkpoint.record(_CODEC.plain(without_inherited(checkpoint.metadata)), {}):
             return True
         if self.channels is None:
             return False
@@ -311,6 +318,7 @@ class ThreadCopier:
         if not parent.is_latest:
             # A branch stores its snapshots again. Without the serializer, none is proven unneeded.
             checkpoint = replace(checkpoint, unlisted_deltas=frozenset(checkpoint.without_value))
+        checkpoint = checkpoint.inheriting(await _inherited(parent, checkpoint))
         tx, state = await writer.commit(
             self.client,
             plan(graph, *await read_base(parent, _CODEC, checkpoint)),
@@ -383,6 +391,18 @@ class ThreadCopier:
         else:
             return None
         return user_id_of(self.user_field.value_in(channel_value))
+
+
+async def _inherited(parent: Parent, checkpoint: Checkpoint) -> set[str]:
+    """Return the delta channels that a checkpoint takes over from the copy of its parent."""
+    if parent.state is not None and parent.is_latest:
+        listed, stored = parent.state.delta_versions, parent.state.value_versions
+    elif (record := await parent.record()) is not None:
+        listed = delta_versions(record.value, record.value["metadata"])
+        stored = value_versions(record.value)
+    else:
+        return set()
+    return rebuilt.from_parent(checkpoint, listed, stored)
 
 
 def writes_in(rows: Iterable[Any]) -> list[StoredWrite]:
