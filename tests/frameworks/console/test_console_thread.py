@@ -132,11 +132,11 @@ def test_a_user_id_leads_to_the_users_threads_and_their_pages_name_the_user(brow
     assert text_of(heading) == f"{bot.CUSTOMER} {bot.GIFT_REQUEST}"
 
 
-def test_a_thread_has_the_user_of_its_tracer_but_not_that_of_its_context(browser, client, page):
+def test_a_thread_has_the_user_of_its_tracer(browser, client, page):
     graph = graph_of(client)
     for name, metadata in {"traced": {"langfuse_user_id": "ada"}, "anonymous": {}}.items():
         config = {"configurable": {"thread_id": name}, "metadata": metadata}
-        graph.invoke({"messages": ["approve"]}, config, context={"user_id": "bob"})
+        graph.invoke({"messages": ["approve"]}, config)
     for listing in (page("/threads"), page("/inbox")):
         assert "1 thread here has no user" in text_of(listing)
         adas = get(browser, link_in(listing, 'class="user"'))

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from importlib import import_module
 from importlib.metadata import version
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 import pytest
 from langgraph.channels.delta import DeltaChannel
@@ -15,6 +15,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import InvalidNamespaceError, PutOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
+from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing import Server
 
@@ -130,6 +131,43 @@ def check_trace_and_forget(url):
         assert len(bot.get_state(eve).values["messages"]) == 2
 
 
+def check_a_user_in_the_context(url):
+    with Statehouse(url) as client:
+        builder = StateGraph(MessagesState).add_node("bot", lambda _: {}).add_edge(START, "bot")
+        config = {"configurable": {"thread_id": "in-context"}}
+        bot = builder.compile(StatehouseSaver(client))
+        bot.invoke({"messages": ["Hi"]}, config, context={"user_id": "cy"})
+        (found,) = conversations.find_threads(client, metadata={"user_id": "cy"})
+        assert found.thread_id == "in-context"
+
+
+def check_time_travel_by_a_release_that_lacks_a_channel(url):
+    """The channel is first written by an update, which this LangGraph does not list."""
+
+    def release(**frequencies):
+        fields = {
+            name: Annotated[
+                list, DeltaChannel(lambda old, writes: sum(writes, old), snapshot_frequency=each)
+            ]
+            for name, each in frequencies.items()
+        }
+        builder = StateGraph(TypedDict("State", {"turn": int} | fields))
+        return builder.add_node("bot", lambda _: {}).add_edge(START, "bot").compile(saver)
+
+    config = {"configurable": {"thread_id": "releases"}}
+    with StatehouseSaver(url) as saver:
+        release().invoke({"turn": 0}, config)
+        release(files=50).update_state(config, {"files": [1]}, as_node="bot")
+        release(notes=1).invoke({"notes": [2]}, config)
+        release(notes=50).invoke({"notes": [3]}, config)
+        earlier = saver.get_tuple(config).config
+        release(notes=50, files=1).invoke({"files": [4]}, config)
+        saver.prune(["releases"])
+        with pytest.raises(LostValueError, match="the new checkpoint was rejected"):
+            release(notes=50).invoke({"turn": 5}, earlier)
+        assert release(notes=50, files=50).invoke({"turn": 6}, config)["files"] == [1, 4]
+
+
 def main(directory):
     modules = ("langgraph.graph", "langgraph.checkpoint.base", "grpc", "google.protobuf")
     for (name, pin), module in zip(OLDEST.items(), modules, strict=True):
@@ -140,6 +178,8 @@ def main(directory):
             check_turns_and_recorded_reads(url)
             check_namespace_labels(url)
             check_trace_and_forget(url)
+        check_a_user_in_the_context(server.url)
+        check_time_travel_by_a_release_that_lacks_a_channel(server.url)
 
 
 if __name__ == "__main__":

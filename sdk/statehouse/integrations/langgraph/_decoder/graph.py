@@ -93,6 +93,7 @@ class _CheckpointRecord(msgspec.Struct):
     versions_seen: Any = None
     run_tags: Any = None
     uuid_users: Any = None
+    context_users: Any = None
     language: Any = None
     restored_seeds: Any = None
 
@@ -110,6 +111,7 @@ class Checkpoint:
     versions: dict[str, Any] = field(default_factory=dict)
     versions_seen: dict[str, Any] = field(default_factory=dict)
     metadata: dict[str, Any] = field(default_factory=dict)
+    """LangGraph's metadata, and the users that the thread has from the run's `context=`."""
     loss: Placeholder | None = None
     """Why the checkpoint cannot be read: it is erased, trimmed or malformed."""
     whole: dict[str, Any] | Placeholder | None = None
@@ -627,7 +629,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             descriptors=record.values,
             versions=as_dict(record.channel_versions),
             versions_seen=as_dict(record.versions_seen),
-            metadata=without_inherited(as_dict(metadata)),
+            metadata=without_inherited(as_dict(metadata)) | as_dict(record.context_users),
             metadata_loss=metadata if isinstance(metadata, Placeholder) else None,
             format=record.v,
             tags=as_list(record.run_tags),

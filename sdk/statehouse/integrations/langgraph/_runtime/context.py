@@ -125,6 +125,15 @@ def invocation_of(config: Config) -> object:
     return settings_of(config).get(_RUNTIME)
 
 
+def context_field(config: Config, name: str) -> object:
+    """Return a field of what a run was given as `context=`, or None."""
+    given = getattr(invocation_of(config), "context", None)
+    try:
+        return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
+    except Exception:  # It may be a property that raises if nobody is logged in.
+        return None
+
+
 def control_of(config: Config) -> object:
     """Return the `RunControl`, which a run shares with its tasks and the graphs that they call."""
     return getattr(invocation_of(config), "control", None)

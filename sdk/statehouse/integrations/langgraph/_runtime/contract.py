@@ -106,9 +106,10 @@ def _run_graph() -> dict[str, Any]:
     probe = _Probe()
     graph = StateGraph(_State).add_node("node", probe.node).add_edge(START, "node")
     config: Any = context.config_with_saver({"thread_id": _NAME}, probe)
+    given: Any = {"text": _NAME}
     with tracing_context(enabled=False), _without_instrumentation():
         graph.compile(InMemorySaver(), name=_NAME).invoke(
-            {"text": _NAME}, config, durability="sync"
+            {"text": _NAME}, config, context=given, durability="sync"
         )
     return probe.seen
 
@@ -137,6 +138,9 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
     parts = {
         "a task's run": all(context.attachment_of(config) is seen for config in configs),
         "a run's control": control is not None and context.control_of(task.config) is control,
+        "a run's context": all(
+            context.context_field(config, "text") == _NAME for config in (seen["load"], task.config)
+        ),
         "a task's checkpoint": task.checkpoints == {"": checkpoint_id},
         "a task's path": task.path == f"node:{task.id}",
         "a task's durability": task.durability == "sync",

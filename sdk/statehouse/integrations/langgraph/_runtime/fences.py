@@ -6,7 +6,7 @@ which it derives those of all its checkpoints, tasks and subgraphs. So the fence
 
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
 from statehouse import AsyncStatehouse, StateResult, TransactionAbortedError
@@ -33,6 +33,22 @@ Config = Mapping[str, Any]
 
 
 @dataclass(slots=True)
+class RunUsers:
+    """What the saver has found out about the users of a run. Ids are by their metadata's name.
+
+    Attributes:
+        of_context: The users in its `context=`, if they count as its thread's.
+        ignored: Those that do not, here or in the run that started it. A subagent inherits the
+            context, and its new thread must not become a clerk's either.
+        are_stored: Whether a checkpoint is known to have given the thread the run's users.
+    """
+
+    of_context: Mapping[str, str] = field(default_factory=dict)
+    ignored: Mapping[str, str] = field(default_factory=dict)
+    are_stored: bool = False
+
+
+@dataclass(slots=True)
 class FencedRun:
     """The fences of one run.
 
@@ -44,6 +60,7 @@ class FencedRun:
         cluster_id: Where its thread is stored.
         is_denied: Whether the saver's user turned out not to be allowed to check `callers`.
         calls: Its calls of models that are not stored yet, if its saver records requests.
+        users: Whom it works for.
     """
 
     fence: Fence
@@ -52,10 +69,12 @@ class FencedRun:
     cluster_id: str = ""
     is_denied: bool = False
     calls: PendingCalls | None = None
+    users: RunUsers = field(default_factory=RunUsers)
 
     def note_checkpoint(self, graph: GraphKeys, checkpoint_id: str, commit_ts: int) -> None:
         """Make a checkpoint that the run has stored its parent, since older ones may be pruned."""
         if graph == self.graph:
+            self.users.are_stored = True
             self.fence.advance(Position(commit_ts, graph.checkpoint(checkpoint_id)))
 
 
@@ -88,6 +107,8 @@ class RunFences:
         caller = _calling_run(fence.agent_id, cluster_id)
         callers = (caller.fence, *caller.callers) if caller else ()
         run = FencedRun(fence, GraphKeys.of(config), callers, cluster_id)
+        if caller:
+            run.users.ignored = caller.users.ignored
         context.attach(config, _Entry(self, invocation, run))
         name = _name_of(config)
         with self._lock:

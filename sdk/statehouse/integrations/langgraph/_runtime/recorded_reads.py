@@ -5,7 +5,7 @@ thread. Any other read is recorded with the store writes that follow it in the s
 """
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -63,7 +63,7 @@ class CallingStep:
         tracker: The store's tracker, unless the caller is in another process.
         has_other_saver: Whether its thread is stored where reads cannot be recorded.
         checkpoint_id: Outside a task: the checkpoint of the named thread that the run follows.
-        users: The ids of the users that its run names, in its config or its state.
+        users: The ids of the users that its run names, in its config, its state or its context.
         fences: Those of the threads that it works for.
         fenced_labels: If not None, `fences` apply only to namespaces with one of these labels.
     """
@@ -202,6 +202,8 @@ class Tracker:
             state_user = _user_in_state(waiting[0], tasks)
             if state_user is not None and state_user not in users:
                 users.append(state_user)
+            if not users and (fenced_run := run_of(waiting[0])):
+                users = _as_attributes(fenced_run.users.of_context)
             name, fences = _name_in(waiting[0].config), _fences_of(waiting)
             step = CallingStep(name, location, recorders, run, self, users=users, fences=fences)
             if any(task.is_running for task in waiting):
@@ -209,9 +211,11 @@ class Tracker:
             return replace(step, fenced_labels=own_labels(name.thread_id, users))
         has_saver = context.has_saver(config)
         step = CallingStep(_name_in(config), location, (), run, self, has_saver, users=users)
-        if run is None or has_saver or step.name.thread_id is None:
+        if run is not None and not has_saver and step.name.thread_id is not None:
+            step = await _with_named_thread(client, step, run)
+        if users or step.checkpoint_id:  # A stored thread has its own user, and the write links it.
             return step
-        return await _with_named_thread(client, step, run)
+        return replace(step, users=_as_attributes(users_in_context(config)))
 
 
 def own_labels(thread_id: object, users: Iterable[str]) -> frozenset[str]:
@@ -269,6 +273,16 @@ def users_in(config: runs.Config) -> list[str]:
     given = (metadata.get(name, settings.get(name)) for name in user_metadata())
     ids = (str(value) if isinstance(value, UUID) else as_label(value) for value in given)
     return [attribute_value(text) for text in ids if text]
+
+
+def users_in_context(config: runs.Config) -> dict[str, str]:
+    """Return the ids of the users in a run's `context=`, by name. No other field is read."""
+    ids = {name: user_id_of(context.context_field(config, name)) for name in user_metadata()}
+    return {name: user_id for name, user_id in ids.items() if user_id}
+
+
+def _as_attributes(users: Mapping[str, str]) -> list[str]:
+    return [attribute_value(user_id) for user_id in users.values()]
 
 
 def _user_in_state(task: GraphTask, enclosing: Sequence[GraphTask]) -> str | None:

@@ -1,5 +1,7 @@
 """Loads the checkpoint that `get_tuple` asks for. The latest one goes through the cache."""
 
+from typing import Any, NamedTuple
+
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id
 
@@ -15,10 +17,18 @@ from statehouse.integrations.langgraph._saver.reader import load
 from statehouse.integrations.langgraph._saver.records import Codec
 
 
+class Found(NamedTuple):
+    """A checkpoint and its record, both None if there is none, and the commit_ts of the read."""
+
+    checkpoint: CheckpointTuple | None
+    record: Any
+    served_at: int
+
+
 async def read_tuple(
     client: AsyncStatehouse, codec: Codec, cache: GraphCache, config: RunnableConfig
-) -> tuple[CheckpointTuple | None, int]:
-    """Return a checkpoint, and the commit_ts at which it was read."""
+) -> Found:
+    """Read the checkpoint that a config names, by default the latest."""
     graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
     if not checkpoint_id:
         try:
@@ -37,13 +47,14 @@ async def read_tuple(
     if not record.exists and is_run(config):
         # If it was erased, only the run's checkpoints would be rejected, not its tasks' writes.
         await fence_at(client, graph.thread, record)
-    saved = await load(client, codec, graph, record) if record.exists else None
-    return saved, record.served_at
+    if not record.exists:
+        return Found(None, None, record.served_at)
+    return Found(await load(client, codec, graph, record), record, record.served_at)
 
 
 async def _read_latest(
     client: AsyncStatehouse, codec: Codec, cache: GraphCache, graph: GraphKeys
-) -> tuple[CheckpointTuple | None, int]:
+) -> Found:
     cached = cache.get(graph)
     latest = await read_latest(client, graph, cached)
     records, newest = latest.records, latest.newest
@@ -55,15 +66,15 @@ async def _read_latest(
         )
     if not records:
         cache.discard(graph)
-        return None, newest.served_at
+        return Found(None, None, newest.served_at)
     await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
     if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
         cache.discard(graph)
-        return await load(client, codec, graph, records[0]), newest.served_at
+        return Found(await load(client, codec, graph, records[0]), records[0], newest.served_at)
     # Only a run that did not finish has pending writes, and needs a second read.
     prefix, write_rows = graph.writes(newest.value), []
     if latest.last_write_key >= prefix:
         write_rows = await client.scan_prefix(graph.thread, prefix)
     checkpoint, state = decode_latest(codec, graph, latest, write_rows, cached)
     cache.put(graph, state)
-    return checkpoint, newest.served_at
+    return Found(checkpoint, records[0], newest.served_at)

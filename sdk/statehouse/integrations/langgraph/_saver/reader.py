@@ -28,6 +28,7 @@ from statehouse.integrations.langgraph._format.chunks import (
     serialized,
 )
 from statehouse.integrations.langgraph._format.layout import (
+    CONTEXT_USERS,
     LARGE_METADATA,
     RESTORED_SEEDS,
     RUN_TAGS,
@@ -449,6 +450,7 @@ def checkpoint_of(
     del content["values"]
     content.pop(RUN_TAGS, None)
     content.pop(UUID_USERS, None)
+    content.pop(CONTEXT_USERS, None)
     content.pop(RESTORED_SEEDS, None)
     graph = graph.named(content.pop("names", None))
     parent_id, metadata = content.pop("parent"), content.pop("metadata")

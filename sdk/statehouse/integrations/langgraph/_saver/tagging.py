@@ -3,7 +3,8 @@
 Listings rely on three invariants:
 
 - The attributes have the indexed metadata, the tags and the users of every checkpoint, or have
-  overflowed. The exception is the `SUBAGENT_METADATA` of a subgraph.
+  overflowed. The exception is the `SUBAGENT_METADATA` of a subgraph. A run's users are stored with
+  its first commit, which may be a task's: LangGraph sends that and the checkpoint concurrently.
 - No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
   is `UNORDERED`. The lag lets quick steps leave the attributes alone.
 - If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
@@ -16,10 +17,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
-from uuid import UUID
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
-from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     STATUS,
@@ -56,12 +55,6 @@ Tag = Callable[[AsyncTransaction], None]
 
 def no_tag(tx: AsyncTransaction) -> None:
     """The `Tag` of a commit that leaves the attributes alone."""
-
-
-def uuid_users_in(config: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, str]:
-    """Return the ids of the users that a run names by a UUID, which its `metadata` lacks."""
-    given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
-    return {name: str(given[name]) for name in user_metadata() if isinstance(given.get(name), UUID)}
 
 
 def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
@@ -176,15 +169,21 @@ class Tagger:
         time: datetime | None = None,
         *,
         state_user: str | None = None,
+        unstored: Labels | None = None,
     ) -> Tag:
         """Return the update for a task's writes. Parallel tasks add to the status in any order.
 
         `state_user` is the id that the task wrote to the user field. It counts at once, because no
         checkpoint gets it while a parallel task is interrupted or has failed.
+
+        `unstored` has the run's labels, if no checkpoint is known to have stored its users. The
+        first one may still fail, and `forget` must find these writes all the same.
         """
-        added: dict[str, list[str]] = {}
-        if self._user_field is not None and state_user and not self._has_user(graph, state_user):
-            added = self._user_field.attributes_for(state_user)
+        added = unstored.attributes() if unstored and unstored.users else {}
+        if self._user_field is not None and state_user:
+            is_stored = unstored is None and self._has_user(graph, state_user)
+            if not is_stored:
+                added = self._user_field.attributes_for(state_user, labels=unstored)
         status = None if graph.ns else stop_of(channels)
         if status is not None:
             added[STATUS] = [status]

@@ -1,6 +1,6 @@
 """A list of whose each thread is, for applications that stored no user with their threads.
 
-A graph that takes its user only from `context=` leaves no trace of them in a checkpoint. Its
+A graph that takes its user only from `context=` leaves no trace of them in other savers. Its
 application usually has a table of its own, to show each customer their threads.
 """
 
