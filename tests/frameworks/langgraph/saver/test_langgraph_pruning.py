@@ -16,12 +16,11 @@ from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import LostValueError
 from statehouse.forgetting import _expiry
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import base, current, reader
+from statehouse.integrations.langgraph._saver import base, current
 from statehouse_server.core.limits import ERASURE_ROWS_MAX
 
 from statehouse import AsyncStatehouse, conversations
 from tests.frameworks.support.expiry_support import config_of, expire, retention_runner
-from tests.frameworks.support.langgraph_support import Chat
 from tests.frameworks.support.official_databases import Target
 from tests.frameworks.support.pruning_support import HookedSaver, old_erasing_prune
 
@@ -64,29 +63,6 @@ class Thread:
 @pytest.fixture
 def eraser(statehouse):
     return StatehouseSaver(statehouse, erase_on_delete=True)
-
-
-@pytest.mark.parametrize(
-    ("kind", "read"),
-    [(Deltas, "_read_channel"), (Chat, "channel_rows"), (MessagesState, "read_chunks")],
-)
-def test_a_prune_may_end_between_the_reads_of_a_record_and_its_chunks(
-    statehouse, monkeypatch, kind, read
-):
-    thread, original = Thread(statehouse, kind=kind, turns=3), getattr(reader, read)
-
-    async def after_the_prune(*arguments):
-        monkeypatch.setattr(reader, read, original)
-        old_erasing_prune(statehouse, "t")
-        return await original(*arguments)
-
-    # As that prune does first. A load then reads the record and its chunks in separate calls.
-    statehouse.delete("t", "langgraph/newest/")
-    statehouse.delete("t", f"{CHUNKS}000000")
-    monkeypatch.setattr(reader, read, after_the_prune)
-    thread.turn()
-    assert getattr(reader, read) is original
-    assert thread.loaded() == thread.texts
 
 
 def store_a_copy_that_does_not_fit(thread):

@@ -72,10 +72,7 @@ async def seeds_of(parent: Parent, checkpoint_id: str, channels: set[str]) -> Se
                 rows = list(seed.chunks.values())
             ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
         except LostValueError:
-            # If a prune of 0.13.0 has rewritten the record meanwhile, it has stored the seed again.
-            now = await client.get_state(graph.thread, record.key, preview_bytes=0)
-            if now.commit_ts == record.commit_ts:
-                seeds.lost.add(name)
+            seeds.lost.add(name)
             continue
         kept = _count_equal(rows, present)
         seeds.current += present[:kept]

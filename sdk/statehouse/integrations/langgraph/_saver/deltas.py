@@ -12,7 +12,6 @@ import logging
 import os
 import threading
 from collections.abc import Iterable, Mapping
-from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple
 
@@ -40,7 +39,6 @@ from statehouse.integrations.langgraph._saver.reader import (
     ancestors,
     check_not_deleted,
     check_well_formed,
-    following_rewrites,
     read_seed,
     sorted_writes,
     unsplit_values,
@@ -294,17 +292,11 @@ async def _seeds(
     for name, record in walk.seeds.items():
         if WHOLE_CHECKPOINT in record.value["values"]:
             continue
-        read = partial(
-            read_seed,
-            client,
-            graph,
-            name=name,
-            restored_at=walk.restored_at[name],
-            cached=current,
-            prefetched=ahead.seed_chunks,
-        )
+        restored_at, prefetched = walk.restored_at[name], ahead.seed_chunks
         try:
-            seed = await following_rewrites(client, graph, record, read)
+            seed = await read_seed(
+                client, graph, record, name, restored_at, cached=current, prefetched=prefetched
+            )
         except LostValueError as error:
             raise LostValueError(f"{error}. {_RECOVERY}") from error
         seeds[name] = seed.value

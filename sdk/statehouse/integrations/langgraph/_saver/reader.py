@@ -1,9 +1,9 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 from langgraph.checkpoint.base import (
@@ -47,8 +47,6 @@ from statehouse.integrations.langgraph._saver import cached_rows
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows, lineage_of
 from statehouse.integrations.langgraph._saver.origins import is_witness, origins_of, witness_query
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
-
-Result = TypeVar("Result")
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
@@ -175,34 +173,12 @@ def check_not_deleted(graph: GraphKeys, record: Any) -> None:
         )
 
 
-async def following_rewrites(
-    client: AsyncStatehouse, graph: GraphKeys, record: Any, read: Callable[[Any], Awaitable[Result]]
-) -> Result:
-    """Return `read(record)`, with the record's new version if its values have moved there.
-
-    Between the reads of a record and of its chunks, an erasing `prune` of 0.13.0 or earlier may
-    rewrite both and erase the old.
-    """
-    while True:
-        try:
-            return await read(record)
-        except LostValueError:
-            present = await client.get_state(graph.thread, record.key)
-            if not present.exists or present.commit_ts == record.commit_ts:
-                raise
-            record = present
-
-
 async def load_channel(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
 ) -> Any:
     """Load one channel of a checkpoint. Raises LostValueError if it was erased or trimmed."""
-
-    async def read(record: Any) -> Serialized:
-        rows = await channel_rows(client, graph, record, name, record.commit_ts)
-        return serialized_channel(graph, record, rows, name)
-
-    return codec.loads(*await following_rewrites(client, graph, record, read))
+    rows = await channel_rows(client, graph, record, name, record.commit_ts)
+    return codec.loads(*serialized_channel(graph, record, rows, name))
 
 
 async def read_seed(
@@ -344,15 +320,11 @@ async def load(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
 ) -> CheckpointTuple:
     """Load a checkpoint. Raises LostValueError if a value was erased or trimmed."""
-
-    async def read(record: Any) -> CheckpointTuple:
-        try:
-            (rows,), (links,) = await _read_with_links(client, [(graph, record)])
-        except TrimmedError as error:
-            raise lost_value_error(graph, record, "a value") from error
-        return _decode(codec, graph, record, read_channels(_RAW, graph, record, rows), links)
-
-    return await following_rewrites(client, graph, record, read)
+    try:
+        (rows,), (links,) = await _read_with_links(client, [(graph, record)])
+    except TrimmedError as error:
+        raise lost_value_error(graph, record, "a value") from error
+    return _decode(codec, graph, record, read_channels(_RAW, graph, record, rows), links)
 
 
 async def load_first(
