@@ -150,9 +150,12 @@ def test_a_checkpoint_that_commits_after_its_interrupt_keeps_the_status(
 def test_quick_steps_do_not_rewrite_the_attributes(client, monkeypatch):
     monkeypatch.setattr(tagging, "SORT_KEY_LAG_US_MAX", 10**10)
     saver = StatehouseSaver(client)
+    run(saver, "t", user_id="ada")  # The input of a thread's first run may set them too.
+    earlier_count = len(list(client.replay("t")))
     for _ in range(3):
         run(saver, "t", user_id="ada")
-    operations = [item for event in client.replay("t") for item in event.operations]
+    events = list(client.replay("t"))[earlier_count:]
+    operations = [item for event in events for item in event.operations]
     assert sum(isinstance(item.system_change, AttributesChange) for item in operations) == 3
 
 
