@@ -37,6 +37,18 @@ test.each([217n, { toJSON: () => "217" }])("so does that of a chat: %o", async (
   expect(await found(client, { user_id: "217" })).toEqual(["chat/c"]);
 });
 
+test("a thread whose first checkpoint fails has its user", async () => {
+  const refusal = { reason: "InvalidRequest", detail: "refused", written: "no" };
+  const client = connect({
+    fetch: async (url, init) =>
+      url.endsWith("/put") ? Response.json(refusal, { status: 400 }) : fetch(url, init),
+  });
+  const run = graphOf(client).invoke({ file: 1 }, { ...THREAD, metadata: { user_id: "ada" } });
+  await expect(run).rejects.toThrow("refused");
+  await client.close();
+  expect(await found(connect({ namespace: client.namespace }), { user_id: "ada" })).toEqual(["t"]);
+});
+
 test("other objects in a run's metadata are not stored", async () => {
   const client = connect();
   const metadata = { database: new URL("postgres://ada:hunter2@db/shop"), order_id: { n: 1 } };
