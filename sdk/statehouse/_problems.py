@@ -12,6 +12,7 @@ from itertools import combinations
 from typing import Final, Literal
 
 from statehouse._shared.node_messages import NOT_ADDED
+from statehouse._shared.suggestions import cluster_command
 from statehouse.models.cluster import Member, NodeStatus
 from statehouse.models.state import Model
 
@@ -209,7 +210,7 @@ def _storage_problems(name: str, node: NodeStatus) -> Iterator[Problem]:
     if age_s is not None and age_s > _HISTORY_CONFIRMED_AGE_S_MAX:
         message = (
             f"no quorum has confirmed the history of {name} for {age_s // 60:.0f} minutes: run "
-            "`statehousectl verify`"
+            f"`{cluster_command('verify')}`"
         )
         yield Problem("error", name, f"history of {name} unconfirmed", message, _NOT_CONFIRMED)
     if node.purge_overdue_s:
@@ -236,12 +237,14 @@ def _service_problems(name: str, node: NodeStatus, survey: Survey) -> Iterator[P
             _MEMBER_DOWN,
         )
     elif node.lifecycle == "joining":
-        reason = "is waiting to be added: run `statehousectl cluster add` with its peer address"
+        reason = (
+            f"is waiting to be added: run `{cluster_command('cluster add')}` with its peer address"
+        )
         yield not_serving(reason, _MEMBER_DOWN)
     elif node.lifecycle == "forming":
         yield not_serving(
-            "has no data: initialize or restore. Run `statehousectl cluster init` only for a new "
-            "cluster",
+            f"has no data: initialize or restore. Run `{cluster_command('cluster init')}` only for"
+            " a new cluster",
             _NO_DATA,
         )
     elif node.lifecycle == "removed":
@@ -316,7 +319,7 @@ def _connection_problems(member: Member, survey: Survey) -> Iterator[Problem]:
     if error is not None and name == first.name:
         message = (
             f"{name} responds at {first.address}, not at its registered address: if it has moved, "
-            "run `statehousectl cluster update` with its peer address"
+            f"run `{cluster_command('cluster update')}` with its peer address"
         )
     elif error is not None:
         message = f"{summary}, so its state is unknown: {error}"
@@ -385,7 +388,8 @@ def _reported_by_leader(leader: NodeStatus, survey: Survey) -> Iterator[Problem]
         # Every user may read a status, so it has no names of namespaces or cursors.
         message = (
             f"{leader.blocking_cursors} cursor(s) keep history for longer than its retention rule "
-            "says: `statehousectl cursor list` shows those of a namespace, and the leader's log all"
+            f"says: `{cluster_command('cursor list')}` shows those of a namespace, and the leader's"
+            " log all"
         )
         yield Problem("warning", "", "a cursor blocks retention", message, _BLOCKING_CURSOR)
     for member in leader.members:
@@ -413,7 +417,7 @@ def _quorum_problems(leader: NodeStatus) -> Iterator[Problem]:
     elif len(voters) == 2:
         message = (
             "the cluster has only two voters, so writes stop if either does: add a third with "
-            "`statehousectl cluster add`"
+            f"`{cluster_command('cluster add')}`"
         )
         yield Problem("warning", "", "only two voters", message, _TWO_VOTERS)
 
@@ -459,7 +463,7 @@ def _nodes_not_added(survey: Survey) -> Iterator[Problem]:
     for address in waiting:
         message = (
             f"the node at {address} is not a member, and waits to be added: run "
-            "`statehousectl cluster add` with its peer address"
+            f"`{cluster_command('cluster add')}` with its peer address"
         )
         yield Problem("warning", "", "a node waits to be added", message, _NODE_PROBLEMS)
 
@@ -478,7 +482,7 @@ def _disagreements(survey: Survey) -> Iterator[Problem]:
             continue
         pair = f"{node.name} and {other.name}"
         if node.commit_ts == other.commit_ts and node.chain_head != other.chain_head:
-            message = f"{pair} differ at commit {node.commit_ts}: run `statehousectl verify`"
+            message = f"{pair} differ at commit {node.commit_ts}: run `{cluster_command('verify')}`"
             yield Problem("error", "", f"{pair} differ", message, _DISAGREEMENT)
         # A membership entry takes effect when appended, so compare only fully applied logs.
         is_same_log = (

@@ -22,6 +22,7 @@ from statehouse._calls import (
     undo,
 )
 from statehouse._calls.attachments import Attacher
+from statehouse._shared.suggestions import Target
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError
@@ -45,6 +46,11 @@ class AsyncTooling(AsyncGroup):
     The integrations, the console and commands such as `forget` use them. An application rarely
     needs them, and they are provisional.
     """
+
+    @property
+    def target(self) -> Target:
+        """This client's cluster and namespace. Its `command` builds a `statehousectl` line."""
+        return self._session.config.target._replace(namespace=self._scope.namespace)
 
     async def get_ttls(
         self,

@@ -41,6 +41,14 @@ class UserPath(click.Path):
         return super().convert(os.path.expanduser(value), param, ctx)
 
 
+class UserFile(click.File):
+    """Like `UserPath`, for a file that click opens."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand the path before it is opened."""
+        return super().convert(os.path.expanduser(value), param, ctx)
+
+
 class PastedOption(click.Option):
     """An option whose environment variable may have whitespace around it, as a secret often has."""
 

@@ -21,6 +21,7 @@ from statehouse._calls import (
     undo,
 )
 from statehouse._calls.attachments import Attacher
+from statehouse._shared.suggestions import Target
 from statehouse._sync.group import Group
 from statehouse._sync.transaction import Transaction
 from statehouse._wire import attributes as wire_attributes
@@ -46,6 +47,11 @@ class Tooling(Group):
     The integrations, the console and commands such as `forget` use them. An application rarely
     needs them, and they are provisional.
     """
+
+    @property
+    def target(self) -> Target:
+        """This client's cluster and namespace. Its `command` builds a `statehousectl` line."""
+        return self._session.config.target._replace(namespace=self._scope.namespace)
 
     def get_ttls(
         self,

@@ -13,7 +13,7 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse._shared import text_files
+from statehouse._shared import suggestions, text_files
 from statehouse._shared.command_line import UserPath
 from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse._values.times import SECONDS_PER_UNIT
@@ -268,8 +268,8 @@ def unrevoked_token_hint(settings: Settings, file: Path) -> str:
         for token in user.tokens:
             if token.digest == digest:
                 return (
-                    f"The token in {file} is not revoked; to revoke it: statehousectl token "
-                    f"revoke {token.token_id}"
+                    f"The token in {file} is not revoked; to revoke it: "
+                    + suggestions.cluster_command("token revoke", token.token_id)
                 )
     return ""
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from statehouse._shared import text_files
+from statehouse._shared import suggestions, text_files
 from statehouse._shared.command_line import Group, UserPath
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.cli import output
@@ -29,13 +29,14 @@ if TYPE_CHECKING:
 _RELOAD_TIMEOUT_S = 3.0
 """How long to wait for nodes to reload their certificates; they check once a second."""
 _LIST_TIMEOUT_S = 10.0
+_DEFAULT_DIRECTORY = Path("certs")
 _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 directory_option = click.option(
     "--certs-dir",
     "directory",
     type=UserPath(file_okay=False, path_type=Path),
-    default=Path("certs"),
+    default=_DEFAULT_DIRECTORY,
     show_default=True,
     help="Directory that holds the CA and the certificates it has issued.",
 )
@@ -76,7 +77,7 @@ def init(nodes: tuple[str, ...], port: int, directory: Path, days: int) -> None:
     hosts = dict(map(_parse_node, nodes))
     if len(hosts) < len(nodes):
         raise click.UsageError("duplicate node name; for several hosts use NAME=HOST,HOST")
-    with _ca_errors(f"; to add a node: statehousectl cert node {nodes[0]}"):
+    with _ca_errors(f"; to add a node: {_suggest(directory, 'node', nodes[0])}"):
         from statehouse._shared.ca import CertificateAuthority
 
         CertificateAuthority.create(directory, hosts, port, _now(), days)
@@ -182,7 +183,9 @@ def rotate_ca(finish: bool, directory: Path, days: int) -> None:
     _print_destinations(directory, [*ca.nodes(), *ca.users()])
     _print_other_users(ca)
     if not finish:
-        output.line("after distributing these files, run: statehousectl cert rotate-ca --finish")
+        output.line(
+            f"after distributing these files, run: {_suggest(directory, 'rotate-ca --finish')}"
+        )
 
 
 @command("certificate", group=cert)
@@ -331,7 +334,14 @@ def _print_other_users(ca: CertificateAuthority) -> None:
         if any(token.digest != ca.token_digest(user.name) for token in user.tokens):
             output.line(f"{user.name} has a token: {advice}")
         elif user.name not in ca.users():
-            output.line(f"{user.name} has no file here: statehousectl cert user {user.name}")
+            output.line(
+                f"{user.name} has no file here: {_suggest(ca.directory, 'user', user.name)}"
+            )
+
+
+def _suggest(directory: Path, name: str, *arguments: str) -> str:
+    options = [] if directory == _DEFAULT_DIRECTORY else ["--certs-dir", directory]
+    return suggestions.cluster_command(f"cert {name}", *arguments, options=options)
 
 
 def _print_destinations(directory: Path, names: Iterable[str]) -> None:

@@ -4,7 +4,6 @@ Each run has a new temporary directory, so it cannot meet real data, or what an 
 """
 
 import os
-import shlex
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
+from statehouse._shared import suggestions
 from statehouse._shared.command_line import Command
 from statehouse._shared.extras import require_server, requires_extra
 from statehouse.cli import output
@@ -36,8 +36,8 @@ The bot gives a customer {wrong} to return an order. The shop's policy is 30 day
 
 In the thread "{gift}", the bot ignores an allergy. Open it from Threads to see what its model was
 given. Ctrl-C stops the demo and deletes its data. Until then, other commands work too:
-  statehousectl --url {directory} explain {gift}
-  statehousectl --url {directory} threads
+  {explain}
+  {threads}
 
 If no browser opens, go to:"""
 
@@ -76,10 +76,14 @@ def demo(context: click.Context) -> None:
 
     def ready(server: "Ready") -> None:
         url = f"{server.url}/agent?id={thread_id}&{urlsplit(server.console_url).query}"
-        quoted = shlex.quote(directory)
+        target = suggestions.Target(directory)
         output.note(
             _INSTRUCTIONS.format(
-                wrong=REWORDED_TEXT, right=RIGHT_SENTENCE, gift=GIFT_THREAD, directory=quoted
+                wrong=REWORDED_TEXT,
+                right=RIGHT_SENTENCE,
+                gift=GIFT_THREAD,
+                explain=target.command("explain", GIFT_THREAD),
+                threads=target.command("threads"),
             )
         )
         settings.show({"address": url, "directory": directory}, url)

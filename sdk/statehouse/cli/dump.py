@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
-from statehouse._shared.command_line import Command
+from statehouse._shared.command_line import Command, UserFile, UserPath
 from statehouse._shared.name_boundary import may_cut
 from statehouse._shared.private_files import replacing
 from statehouse._values.embedding import Attached
@@ -61,7 +61,7 @@ _AGENTS_NAMED_MAX = 3
     "-o",
     "--output",
     "target",
-    type=click.Path(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
+    type=UserPath(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
     help='File to write atomically. Defaults to stdout ("-").',
 )
 @click.option(
@@ -179,7 +179,7 @@ def _write_text(file: IO[str], selection: Selection) -> int:
 
 
 @command("agent")
-@click.argument("file", type=click.File("r", encoding="utf-8"))
+@click.argument("file", type=UserFile("rb"))
 @click.option(
     "--merge",
     is_flag=True,
@@ -187,7 +187,7 @@ def _write_text(file: IO[str], selection: Selection) -> int:
 )
 @reason_option
 @creates_database
-def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
+def load(settings: Settings, agent: str, file: IO[bytes], merge: bool) -> None:
     """Import a dump into AGENT.
 
     If FILE is "-", it is read from stdin. Fails if the agent already has keys, unless --merge is

@@ -26,6 +26,8 @@ import click
 import msgspec
 
 from statehouse import Snapshot, StateResult
+from statehouse._shared import text_files
+from statehouse._values.numbers import InexactNumberError, exact_float
 from statehouse.cli import output
 from statehouse.errors import ManagedKeyError, TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
@@ -246,10 +248,12 @@ def _metadata(client: Statehouse, agent: str, commit_ts: int) -> dict[str, str]:
 # -- Reading
 
 
-def parse(file: IO[str]) -> Dump:
+def parse(file: IO[bytes]) -> Dump:
     """Read a dump. Raises ClickException if it is malformed."""
     try:
-        document = json.load(file)
+        document = json.loads(text_files.decode(file.read(), "FILE"), parse_float=exact_float)
+    except (text_files.NotUtf8Error, InexactNumberError) as error:
+        raise click.ClickException(f"{error}. Nothing was written") from None
     except (ValueError, RecursionError) as error:
         raise click.ClickException(
             f"FILE is not a JSON dump: {error}; create one with `statehousectl dump`, without "

@@ -1,11 +1,11 @@
 """`explain --text`, which shows where a thread had some words, and which calls were given them."""
 
-import shlex
 from collections.abc import Iterator
 from typing import Final
 
 import click
 
+from statehouse._shared import suggestions
 from statehouse._values.formatting import escape, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Point, Settings
@@ -26,13 +26,13 @@ def print_followed_words(
         output.json_document(followed)
         return
     for row in rows_of(followed.findings, full=full):
-        for line in _lines(row, settings.client.namespace):
+        for line in _lines(row):
             click.echo(line)
     for notice in followed.notices:
         output.line(one_line(notice))
 
 
-def _lines(row: Row, namespace: str) -> Iterator[str]:
+def _lines(row: Row) -> Iterator[str]:
     """Yield the lines of a row. They are escaped and styled."""
     parts = [f"[{row.node}]", f"commit={row.commit_ts}" if row.commit_ts else "", row.detail]
     yield escape(f"{row.label:{_LABEL_WIDTH}}" + one_line("  ".join(filter(None, parts))))
@@ -44,9 +44,11 @@ def _lines(row: Row, namespace: str) -> Iterator[str]:
     if (write := row.dropped_by) is not None:
         yield escape(indent + one_line(str(write)))
         if write.step_commit_ts:
-            scope = [] if write.namespace == namespace else ["--namespace", write.namespace]
-            arguments = [write.agent_id, *scope, "--at", str(write.step_commit_ts), "--request"]
-            yield escape(indent + one_line(f"see: statehousectl explain {shlex.join(arguments)}"))
+            options = ["--at", write.step_commit_ts, "--request"]
+            explain = suggestions.command(
+                "explain", write.agent_id, options=options, namespace=write.namespace
+            )
+            yield f"{indent}see: {explain}"
 
 
 def _styled(passage: Passage) -> str:

@@ -16,6 +16,7 @@ import click
 import msgspec
 from statehouse_platform.files import sync, sync_directory
 
+from statehouse._shared import suggestions
 from statehouse._values.formatting import counted, one_line
 from statehouse._verify import GENESIS, Body, Link
 from statehouse.cli.witness import Witness, back_dated_error
@@ -182,7 +183,8 @@ class KeptNamespaces:
         """Describe the rules that trim a kept namespace; empty if there are none."""
         return "\n".join(
             f"the kept namespace {name!r} has a retention rule that keeps only {rule}. Delete the"
-            " rule before it trims a commit. An admin can see who set it with `statehousectl audit`"
+            " rule before it trims a commit. An admin can see who set it with"
+            f" `{suggestions.cluster_command('audit')}`"
             for name in self._names
             for rule in client.with_options(namespace=name).retention.list()
             if rule.versions or rule.max_age

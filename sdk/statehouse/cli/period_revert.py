@@ -1,17 +1,16 @@
 """`memory revert --since --until`, and the `impact` of such a revert."""
 
-import shlex
 import sys
 from collections.abc import Iterator
 from typing import Final
 
 import click
 
+from statehouse._shared import suggestions
 from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.repair_preview import value_lines
 from statehouse.cli.settings import ACTOR, Point, Settings
-from statehouse.config import DEFAULT_NAMESPACE
 from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
 from statehouse.errors import StatehouseError
 from statehouse.integrations.langgraph._format.store_layout import parse_namespace
@@ -56,7 +55,7 @@ def revert_period(
     lines += (one_line(f"left alone, as it has changed: {name}") for name in result.conflicts)
     impact = PeriodImpact([], is_trimmed=False)
     if result.changed:
-        lines.append(f"to undo it: {_undo_command(settings, plan)}")
+        lines.append(f"to undo it: {_undo_command(plan)}")
     # The search for readers can take long, and must not hide what was written if it fails.
     if not settings.json:
         output.line("\n".join(lines))
@@ -65,7 +64,7 @@ def revert_period(
     if settings.json:
         output.json_document({"plan": plan, "result": result, "impact": _impact_document(impact)})
     elif result.changed:
-        listing = _command(settings, "impact", plan.id)
+        listing = suggestions.command("impact", plan.id)
         output.line(f"{_impact_summary(impact)}; to list them: {listing}")
     if result.conflicts:
         raise click.exceptions.Exit(output.EXIT_FAILED)
@@ -120,19 +119,14 @@ def _apply(settings: Settings, plan: PeriodPlan, folder: str) -> RepairResult:
         # With numbers, because an age such as "1h ago" would mean another period by then.
         period = ["--since", str(plan.since), "--until", str(plan.until)]
         scope = ["--folder", folder] if folder else []
-        resume = _command(settings, "memory", "revert", *period, *scope)
+        resume = suggestions.command("memory revert", options=[*period, *scope])
         output.note(f"Memories may have been changed. To finish: {resume}")
-        output.note(f"To undo it: {_undo_command(settings, plan)}")
+        output.note(f"To undo it: {_undo_command(plan)}")
         raise
 
 
-def _undo_command(settings: Settings, plan: PeriodPlan) -> str:
-    return _command(settings, "memory", "revert", plan.id, "--reason", "REASON")
-
-
-def _command(settings: Settings, *arguments: str) -> str:
-    scope = [] if settings.namespace == DEFAULT_NAMESPACE else ["--namespace", settings.namespace]
-    return shlex.join(["statehousectl", *arguments, *scope])
+def _undo_command(plan: PeriodPlan) -> str:
+    return suggestions.command("memory revert", plan.id, options=["--reason", "REASON"])
 
 
 def _find_impact(settings: Settings, revert_id: str) -> PeriodImpact:

@@ -10,6 +10,7 @@ import click
 
 from statehouse import conversations, provenance
 from statehouse._search.text import text_of
+from statehouse._shared import suggestions
 from statehouse._values.formatting import counted, format_login, format_ts, one_line
 from statehouse.cli import output, questions
 from statehouse.cli.model import load_judge, model_option
@@ -312,7 +313,8 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
         yield "to list all questions and verdicts, add --all"
     if trace.totals["memories"] or trace.totals["unlinked_memories"]:
         yield "When you have finished, preview the repair, with the same START and --text:"
-        yield '  statehousectl memory repair START --text WORDS --statement "RIGHT FACT" --dry-run'
+        options = ["--text", "WORDS", "--statement", "RIGHT FACT", "--dry-run"]
+        yield "  " + suggestions.command("memory repair", "START", options=options)
         yield "An assistant should stop there, and show the origin and the preview to a person."
 
 

@@ -5,6 +5,7 @@ from itertools import islice
 
 import click
 
+from statehouse._shared import suggestions
 from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._values.formatting import format_ts
 from statehouse.cli import output
@@ -60,7 +61,7 @@ def watch(
         if after not in (None, subscription.position):
             output.note(
                 f"resuming cursor {name} after commit {subscription.position}; "
-                f"to start over: statehousectl cursor delete {name}"
+                f"to start over: {suggestions.command('cursor delete', name)}"
             )
         for event in islice(subscription, maximum):
             output.stream(settings.entries([event], verbose))

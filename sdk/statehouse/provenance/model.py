@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
+from statehouse._shared import suggestions
 from statehouse._values.formatting import counted
 from statehouse.conversations.model import Message, ToolCall
 from statehouse.errors import InvalidRequestError
@@ -702,7 +703,7 @@ class Trace(Model):
         return (
             f"Calls of these tools have the text: {names}. Whether they reach a customer is"
             " unknown. Name those that do, once: pass answer_tools=[NAME] to StatehouseSaver, or"
-            ' run statehousectl threads --answer-tools NAME, with "" if none does.'
+            f' run {suggestions.command("threads --answer-tools NAME")}, with "" if none does.'
         )
 
     @property

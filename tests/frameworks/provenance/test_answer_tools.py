@@ -139,7 +139,7 @@ def test_an_application_that_was_imported_from_postgresql(statehouse, official, 
     output, notes = cli("trace", "accepted", "--text", MARKER)
     assert "customers: 0 told, 6 unknown" in output
     assert "have the text: send_email" in notes
-    assert "statehousectl threads --answer-tools NAME" in notes
+    assert " threads --answer-tools NAME" in notes
 
     cli("threads", "--answer-tools", "send_email")
     trace = provenance.trace(statehouse, MARKER, thread="accepted")

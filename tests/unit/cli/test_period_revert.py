@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -107,7 +108,7 @@ def test_an_interrupted_revert_finishes_under_one_id(ctl, revert, store, period,
         patch.setattr(batching, "OPERATIONS_MAX", 1)
         patch.setattr(RepairRun, "_commit_batch", commit_and_stop)
         stopped = ctl("memory", "revert", "--since", period[0], "--until", period[1], "--yes")
-    assert f"To finish: statehousectl memory revert --since {period[0]}" in stopped.err
+    assert re.search(f"To finish: statehousectl .*memory revert --since {period[0]}", stopped.err)
     assert texts_in(store) not in (BAD, GOOD)
     finished = revert(*period, "--yes")
     assert (texts_in(store), finished["plan"]["kept"]) == (GOOD, {"m/rewritten": "written"})

@@ -17,12 +17,13 @@ def test_search_ranks_records_now_and_in_the_past(ctl, ts):
     )
 
 
-def test_search_says_when_there_was_nothing_to_search(ctl):
+def test_search_says_when_there_was_nothing_to_search(ctl, client):
     ctl("put", "a", "pet", '"Ada has a dog"')
 
     assert ctl("search", "b", "dog").lines == [
         "Agent 'b' has no records, so nothing was searched.",
-        "To search all threads and memories, run: statehousectl threads --search TEXT",
+        "To search all threads and memories, run:"
+        f" statehousectl --namespace {client.namespace} threads --search TEXT",
     ]
     assert "no records with the prefix 'h'" in ctl("search", "a", "dog", "--prefix", "h").out
 
@@ -31,4 +32,4 @@ def test_search_without_an_agent_points_to_the_search_of_all_threads(ctl):
     result = ctl("search", "without a receipt")
 
     assert result.code == 2
-    assert "statehousectl threads --search" in result.err
+    assert " threads --search TEXT" in result.err

@@ -178,7 +178,7 @@ def test_unknown_outcome_explains_how_to_check(ctl, fail):
     result = ctl("put", "a", "k", 1)
     assert (result.code, result.out) == (1, "")
     assert "may or may not" in result.err
-    assert "statehousectl get a k" in result.err
+    assert " get a k` before retrying" in result.err
 
 
 def test_delete_leaves_a_tombstone(ctl, client, ts):

@@ -44,7 +44,7 @@ def test_subscription_resumes_after_the_last_event_shown(ctl, client, commits):
     assert commits(ctl(*command, "--after", 0, "--limit", 3)) == [1, 2, 3]
     resumed = ctl(*command, "--after", 0, "--limit", 1)
     assert commits(resumed) == [4]
-    assert "to start over: statehousectl cursor delete mailer" in resumed.err
+    assert resumed.err.endswith(" cursor delete mailer\n")
     commit_ts = client.put("a", "new", 1)
     assert json.loads(ctl(*command, "--limit", 1).out)["commit_ts"] == commit_ts
 

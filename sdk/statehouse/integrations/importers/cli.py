@@ -1,5 +1,6 @@
 """The commands `statehouse-import` and `statehouse-export`."""
 
+import os
 import re
 import sqlite3
 import sys
@@ -15,7 +16,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from statehouse import StatehouseError, integrations
-from statehouse._shared.command_line import Command, require_database
+from statehouse._shared.command_line import Command, PastedOption, require_database
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.config import directory_of
 from statehouse.integrations._base.clients import Clients
@@ -30,6 +31,7 @@ _SQLALCHEMY_DRIVER: Final = re.compile(r"^(\w+)\+\w+(?=://)")
 
 _url_option = click.option(
     "--url",
+    cls=PastedOption,
     envvar="STATEHOUSE_URL",
     metavar="HOST:PORT[,...]|DIR",
     help="Statehouse's endpoints, or a data directory such as ./agent-data. Defaults to"
@@ -191,7 +193,7 @@ def _location(argument: str) -> Path | str:
     # SQLite would take the last two for a database that vanishes.
     if "://" in argument or argument in ("", ":memory:"):
         raise click.ClickException("the database must be a SQLite file or a postgresql:// URL")
-    return Path(argument)
+    return Path(os.path.expanduser(argument))
 
 
 def _open(source: str) -> Any:

@@ -823,7 +823,7 @@ def test_another_thread_dropped_the_words_from_a_memory(statehouse, saver, follo
     shown = explain(capsys, "t", "--text", "peanuts")
     assert "were not found" not in shown
     assert re.search(r"dropped by v2 in commit \d+ .* in thread night job \[rewrite\]", shown)
-    command = re.search("see: statehousectl explain (.* --request)", shown)[1]
+    command = re.search("see: statehousectl .*?explain (.* --request)", shown)[1]
     assert "[user] Shorten the profile. [reply]" in explain(capsys, *shlex.split(command))
 
 

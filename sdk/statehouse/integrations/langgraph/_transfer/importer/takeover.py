@@ -10,6 +10,7 @@ from itertools import count
 from typing import Final
 
 from statehouse import AsyncStatehouse
+from statehouse._shared.suggestions import Target
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._settings.imports import IMPORT_KEY
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
@@ -62,8 +63,9 @@ class ImportRecord(SourceRecord):
                 next(steps)
                 if _is_from_application(event):
                     is_incomplete = bool(self.unfinished)
-                    namespace = self._client.namespace
-                    raise RefusedError(_in_use_message(namespace, event, is_incomplete))
+                    raise RefusedError(
+                        _in_use_message(self._client.tooling.target, event, is_incomplete)
+                    )
                 self.checked_through = event.commit_ts
 
     async def _unchecked_events(self) -> AsyncIterator[ReplayEvent]:
@@ -86,10 +88,11 @@ def _is_from_application(event: ReplayEvent) -> bool:
     return event.metadata.actor == STORE_ACTOR and event.metadata.reason not in _OPERATOR_REASONS
 
 
-def _in_use_message(namespace: str, event: ReplayEvent, is_incomplete: bool) -> str:
+def _in_use_message(target: Target, event: ReplayEvent, is_incomplete: bool) -> str:
     refusal = (
-        f"an application has written to the namespace {namespace!r} (commit {event.commit_ts}, to"
-        f" {event.operations[0].agent_id!r}), so nothing more is imported there, even with --force."
+        f"an application has written to the namespace {target.namespace!r} (commit"
+        f" {event.commit_ts}, to {event.operations[0].agent_id!r}), so nothing more is"
+        " imported there, even with --force."
     )
     start_over = "import into a new namespace (STATEHOUSE_NAMESPACE) or a new directory (--url)"
     if is_incomplete:
@@ -97,7 +100,7 @@ def _in_use_message(namespace: str, event: ReplayEvent, is_incomplete: bool) -> 
             f"{refusal} Its first import had not finished, so older threads and some memories may"
             f" be missing. Keep your old database. For a complete copy, {start_over}; that will"
             " lack what the application wrote here. To accept this copy as it is, and end its"
-            f" warnings, run `statehousectl delete {SETTINGS_AGENT} {IMPORT_KEY}`."
+            f" warnings, run `{target.command('delete', SETTINGS_AGENT, IMPORT_KEY)}`."
         )
     return (
         f"{refusal} If your application has switched to Statehouse, stop importing, and remove the"

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._shared.suggestions import Target
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.integrations._base.importing.commits import begin_import
@@ -281,7 +282,9 @@ class ThreadImporter(Importer):
             cursor = page[-1].cursor
         if without_user:
             total = inventory.count("changed") + inventory.count("unchanged")
-            self._migration.note(_no_user_warning(without_user, total, self._user_field))
+            self._migration.note(
+                _no_user_warning(without_user, total, self._user_field, self._client.tooling.target)
+            )
 
 
 def _newest_id(ids: CheckpointIds) -> str:
@@ -295,12 +298,12 @@ def _is_local_change(event: ReplayEvent) -> bool:
     return not all(isinstance(each.system_change, LeaseChange) for each in event.operations)
 
 
-def _no_user_warning(count: int, total: int, user_field: UserField | None) -> str:
+def _no_user_warning(count: int, total: int, user_field: UserField | None, target: Target) -> str:
     if user_field is None:
         advice = (
             "If a field of the graph's state has the customer's id, repeat the import with"
             " --user-field FIELD. Otherwise list their thread_id and user_id in a file, for"
-            " `statehousectl threads --assign-users FILE.csv`"
+            f" `{target.command('threads --assign-users FILE.csv')}`"
         )
     else:
         advice = f"Their {user_field.path} never had an id, or is encrypted or pickled"
