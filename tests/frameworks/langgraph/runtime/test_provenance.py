@@ -15,6 +15,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
+from statehouse._shared import markers
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import step_inputs
@@ -354,10 +355,9 @@ def test_a_step_with_too_many_reads_is_marked(app):
     app.store.batch([PutOp(POLICY_NAMESPACE, str(number), {}) for number in range(1100)])
     app.compile(chain(greedy=greedy)).invoke({"log": []}, thread())
     (event,) = [event for event in app.client.replay("t", with_reads=True) if len(event.reads) > 9]
-    assert (len(event.reads), event.metadata.extra) == (
-        1023,
-        {"provenance.truncated": "true", "statehouse.keep": "provenance.truncated"},
-    )
+    extra = event.metadata.extra
+    assert (len(event.reads), markers.without(extra)) == (1023, {"provenance.truncated": "true"})
+    assert set(markers.kept_names(extra)) == {"provenance.truncated", "actor", "reason"}
 
 
 def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):

@@ -1,7 +1,8 @@
 """Builds the `reason` metadata of the saver's commits.
 
-A reason cannot be erased, so it names only what comes from the graph's code: nodes and exception
-classes. Error messages and interrupts may contain user data, and stay in values.
+The saver marks its reasons to outlast an erasure, so they name only what comes from the graph's
+code: nodes and exception classes. Error messages and interrupts may contain user data, and stay in
+values.
 """
 
 from collections.abc import Mapping, Sequence
