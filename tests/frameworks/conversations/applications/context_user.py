@@ -44,7 +44,7 @@ def run(url, namespace):
         for user, texts in questions.items():
             config = {"configurable": {"thread_id": f"chat-{user}"}}
             ask(graph, config, *texts, context=Context(user))
-        return [thread_of(graph, f"chat-{user}") for user in questions]
+        return [thread_of(graph, f"chat-{user}", user=user) for user in questions]
 
 
 def resume(url, namespace, thread, code):
@@ -52,7 +52,7 @@ def resume(url, namespace, thread, code):
         graph = build(**arguments)
         code = code.replace("config)", "config, context=context)")
         run_code(graph, code, answer="yes", context=Context("ada"))
-        return thread_of(graph, thread.agent_id)
+        return thread_of(graph, thread.agent_id, user="ada")
 
 
 def spread(url, namespace, text):
@@ -60,4 +60,4 @@ def spread(url, namespace, text):
         graph, questions = build(**arguments), {"source": f"I live in {text}", "reader": "Hello"}
         for name, question in questions.items():
             ask(graph, {"configurable": {"thread_id": name}}, question, context=Context("cy"))
-        return tuple(thread_of(graph, name) for name in questions)
+        return tuple(thread_of(graph, name, user="cy") for name in questions)

@@ -39,8 +39,8 @@ class State(MessagesState):
     customer_id: str
 
 
-def remember(state):
-    get_store().put(("notes",), "latest", {"text": state["messages"][-1].text})
+def remember(_):
+    get_store().put(("notes",), "latest", {"text": "a note"})
     return {}
 
 
@@ -85,8 +85,10 @@ def test_a_user_in_the_context_has_the_thread_and_its_memories(statehouse, conte
     (thread,) = conversations.find_threads(statehouse, metadata={"user_id": user_id})
     assert thread.thread_id == "t"
     assert len(writers_of_note(statehouse)) == 1
-    selection = {"metadata": {"user_id": user_id}, "memories": [("notes",)]}
-    forgetting.forget(statehouse, **selection, reason="request")
+    # The note's namespace names nobody, so `forget` only proposes it.
+    with pytest.raises(forgetting.ForgetIncompleteError) as raised:
+        forgetting.forget(statehouse, metadata={"user_id": user_id}, reason="request")
+    assert [item.kind for item in raised.value.report.proposed] == ["memory"]
     assert not is_readable(statehouse, "ada@example.com")
 
 
