@@ -1,7 +1,7 @@
 """Key-value memory with history: the tools remember, recall, forget, history and undo.
 
 The model chooses the key of a fact and writes the reasons, so both may contain user data. Key names
-and commit metadata cannot be erased, so a fact is stored as `fact/<opaque id>` with the value
+and older reasons cannot be erased, so a fact is stored as `fact/<opaque id>` with the value
 ``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. To record
 why a fact is deleted, the commit first writes a version with a "reason" but no "value".
 
