@@ -1,5 +1,6 @@
 /** Mistakes that no compiler stops in plain JavaScript write nothing. */
 import { describe, expect, test } from "vitest";
+import { chatHandler } from "../src/ai-sdk/index.js";
 import { Chat, InvalidRequestError, Statehouse, type StepState } from "../src/index.js";
 import { StatehouseSaver, StatehouseStore } from "../src/langgraph/index.js";
 import { connect, gateway } from "./helpers.js";
@@ -108,6 +109,8 @@ describe("an unknown option", () => {
     Chat: (options) => new Chat("c", client, options),
     StatehouseSaver: (options) => new StatehouseSaver(client, options),
     StatehouseStore: (options) => new StatehouseStore(client, options),
+    "a store's index": (options) => new StatehouseStore(client, { index: options }),
+    chatHandler: (options) => chatHandler(client, options),
   };
 
   test.each(Object.entries(CALLS))("is refused by %s", async (_, call) => {
@@ -122,6 +125,8 @@ describe("an unknown option", () => {
     ["put", "ttl", "ttlSeconds"],
     ["chat.append", "runID", "runId"],
     ["StatehouseSaver", "erase_on_delete", "eraseOnDelete"],
+    ["a store's index", "field", "fields"],
+    ["chatHandler", "user_metadata", "userMetadata"],
   ])("of %s, %s, is corrected to %s", async (method, wrong, right) => {
     await expect(async () => CALLS[method]!({ [wrong]: 1 })).rejects.toThrow(`\`${right}\``);
   });

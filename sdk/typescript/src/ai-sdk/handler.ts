@@ -20,6 +20,7 @@ import {
   PermissionDeniedError,
   ThreadDeletedError,
 } from "../errors.js";
+import { checkOptions } from "../option-names.js";
 import { textOfId } from "../selection.js";
 import type { StepState } from "../step.js";
 import { asSent } from "../turn.js";
@@ -81,6 +82,12 @@ export function chatHandler<Tools extends ToolSet>(
   client: Statehouse,
   options: ChatHandlerOptions<Tools>,
 ): ChatHandler {
+  checkOptions("chatHandler", options, {
+    user: true,
+    answer: true,
+    waitUntil: true,
+    userMetadata: true,
+  });
   const chats = new Chats(client, options as unknown as ChatHandlerOptions<ToolSet>);
   return {
     POST: (request) =>

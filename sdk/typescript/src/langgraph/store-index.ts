@@ -1,6 +1,7 @@
 /** The store's `index` setting. The gateway chooses an item's texts, and they are embedded here. */
 import type { EmbeddingsInterface } from "@langchain/core/embeddings";
 import { invalidRequest, StatehouseError } from "../errors.js";
+import { checkOptions, type Names } from "../option-names.js";
 import type { Schemas } from "../transport.js";
 
 type Vectors = Required<Schemas["StoreVectors"]>;
@@ -22,11 +23,22 @@ export interface StoreIndexConfig {
   mode?: "semantic" | "hybrid" | undefined;
 }
 
+const INDEX_NAMES: Names<StoreIndexConfig> = {
+  dims: true,
+  embeddings: true,
+  embed: true,
+  fields: true,
+  model: true,
+  mode: true,
+};
+
 export class StoreIndex {
   readonly settings: Schemas["StoreIndex"];
   readonly #embed: NonNullable<StoreIndexConfig["embed"]>;
 
-  constructor({ dims, embeddings, embed = embeddings, fields, model, mode }: StoreIndexConfig) {
+  constructor(config: StoreIndexConfig) {
+    checkOptions("a store's index", config, INDEX_NAMES);
+    const { dims, embeddings, embed = embeddings, fields, model, mode } = config;
     if (!embed) throw invalidRequest("index needs `embeddings` and `dims`");
     this.#embed = embed;
     const names = embed as { model?: unknown; modelName?: unknown };
