@@ -23,6 +23,13 @@ export function labelsOf({ configurable = {}, metadata = {}, tags = [] }: Runnab
   return { run_metadata: Object.fromEntries(scalars), run_tags };
 }
 
+/** Return a filter of `list` with its bigints and id objects as `labelsOf` stores them. */
+export function withIdsAsText(filter: unknown): unknown {
+  if (typeof filter !== "object" || filter === null || Array.isArray(filter)) return filter;
+  const entries = Object.entries(filter).map(([name, value]) => [name, withIdAsText(name, value)]);
+  return Object.fromEntries(entries);
+}
+
 /** Return the text of a bigint or an id object. Any other value is returned as it is. */
 function withIdAsText(name: string, value: unknown): unknown {
   if (typeof value !== "object" || value === null) return textOfId(value) ?? value;
