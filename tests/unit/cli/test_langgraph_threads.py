@@ -9,6 +9,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.channels import DeltaChannel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
+from statehouse._session.session import Session
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
@@ -64,6 +65,28 @@ def test_a_transcript_is_not_known_while_a_message_is_pending(ctl, client):
     assert export(ctl, graph) == (None, False)
     graph.invoke(Command(resume=True), CONFIG)
     assert export(ctl, graph) == (True, True)
+
+
+def test_an_export_and_a_search_share_their_requests_among_threads(ctl, client, monkeypatch):
+    graph, names = graph_of(client, MessagesState, reply), [f"t{n}" for n in range(40)]
+    configs = {name: {"configurable": {"thread_id": name}} for name in names}
+    for name, config in configs.items():
+        graph.invoke({"messages": [HumanMessage(f"refund for {name}")]}, config)
+    requests, collect = [], Session.collect
+    monkeypatch.setattr(
+        Session, "collect", lambda *args, **options: requests.append(1) or collect(*args, **options)
+    )
+    threads = list(map(json.loads, ctl("threads", "--export").out.splitlines()))
+    assert len(requests) < len(names)
+    assert [thread["agent_id"] for thread in threads] == names[::-1]
+    for thread in threads:
+        messages = graph.get_state(configs[thread["agent_id"]]).values["messages"]
+        assert [item["content"] for item in thread["messages"]] == [item.text for item in messages]
+
+    requests.clear()
+    found = ctl("threads", "--search", "refund", "--limit", "30", "-o", "json").out.splitlines()
+    assert [json.loads(line)["agent_id"] for line in found] == names[:9:-1]
+    assert len(requests) < 30
 
 
 def inbox_code(ctl):

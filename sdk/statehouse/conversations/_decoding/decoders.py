@@ -29,14 +29,15 @@ from statehouse.models.events import Metadata, ReplayEvent
 
 _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
 
-_BUILT_IN: Final = (
-    "statehouse.integrations.langgraph._decoder.thread:LangGraphDecoder",
-    "statehouse.integrations.chat.decoder:ChatDecoder",
-    "statehouse.integrations.openai_agents.decoder:OpenAIAgentsDecoder",
-    "statehouse.integrations.google_adk.decoder:GoogleAdkDecoder",
-    "statehouse.integrations.claude.decoder:ClaudeDecoder",
-    "statehouse.integrations.pydantic_ai.decoder:PydanticAIDecoder",
-)
+_BUILT_IN: Final = {
+    "langgraph": "statehouse.integrations.langgraph._decoder.thread:LangGraphDecoder",
+    "chat": "statehouse.integrations.chat.decoder:ChatDecoder",
+    "openai-agents": "statehouse.integrations.openai_agents.decoder:OpenAIAgentsDecoder",
+    "google-adk": "statehouse.integrations.google_adk.decoder:GoogleAdkDecoder",
+    "claude-agent-sdk": "statehouse.integrations.claude.decoder:ClaudeDecoder",
+    "pydantic-ai": "statehouse.integrations.pydantic_ai.decoder:PydanticAIDecoder",
+}
+"""The classes by their `framework`, so that reading one thread imports only its own."""
 
 _OUTLINE_PAGE_STEPS: Final = 40
 
@@ -220,6 +221,13 @@ class Decoder(ABC):
         """Return the state that a thread was created with, if no step shows it. It is searched."""
         return {}
 
+    async def stored_messages(self, source: Source) -> Sequence[Message] | None:
+        """Return the main conversation's latest messages, if they are stored as one value.
+
+        An export then reads no step. Return None if anything remains to be applied to that value.
+        """
+        return None
+
     async def assumes_reducer(self, source: Source, path: str) -> bool:
         """Return whether the latest messages that `read` returns rest on an assumption.
 
@@ -316,15 +324,21 @@ def installed() -> tuple[Decoder, ...]:
     # Listing entry points reads files, which must not happen on an application's event loop.
     registered = wait_for_thread(lambda: entry_points(group=_ENTRY_POINT_GROUP))
     registered_names = sorted(entry_point.value for entry_point in registered)
-    decoders = []
-    for class_name in (*_BUILT_IN, *registered_names):
-        decoder_class = resolve_name(class_name)
-        decoders.append(decoder_class())
-    return tuple(decoders)
+    return tuple(map(_instance_of, (*_BUILT_IN.values(), *registered_names)))
+
+
+@cache
+def _instance_of(class_name: str) -> Decoder:
+    decoder: Decoder = resolve_name(class_name)()
+    return decoder
 
 
 def decoder_of(framework: str | None) -> Decoder | None:
     """Return a framework's decoder, or None if none is installed."""
+    if framework is None:
+        return None
+    if framework in _BUILT_IN:
+        return _instance_of(_BUILT_IN[framework])
     for decoder in installed():
         if decoder.framework == framework:
             return decoder
@@ -352,4 +366,6 @@ def fits_any_layout(agent_id: str, key: str) -> bool:
     This does not prove that one wrote the key, because an application can use the same names.
     `detection` decides that.
     """
-    return any(is_framework_key(agent_id, key, decoder.framework) for decoder in installed())
+    if is_framework_key(agent_id, key, framework=None):
+        return True
+    return any(decoder.owns(agent_id, key) for decoder in installed())

@@ -15,7 +15,7 @@ from statehouse.models.state import Get, Scan, StateResult
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
 
-_QUERIES_MAX: Final = 1000
+QUERIES_MAX: Final = 1000
 """The most queries that one request may have."""
 
 _VERSIONS_MAX: Final = 100
@@ -120,7 +120,9 @@ class Source:
 
         One bad query fails its whole request, so halve a failed request until it is alone.
         """
-        if len(queries) <= _QUERIES_MAX:
+        if not queries:
+            return []
+        if len(queries) <= QUERIES_MAX:
             try:
                 return await self._read(queries, **options)
             except TrimmedError:

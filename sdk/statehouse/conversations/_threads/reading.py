@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse.conversations._decoding.decoders import Decoder, installed
+from statehouse.conversations._decoding.decoders import Decoder, decoder_of, installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
 from statehouse.conversations.clients import for_both_clients
@@ -77,10 +77,18 @@ async def read_for_display(
     return await decoder.read_for_display(source, paths, path, limit, before)
 
 
-async def find_conversation(source: Source, path: str | None) -> tuple[Decoder, list[str], str]:
-    """Return an agent's decoder, its paths, and the given or default path. Raises NotFoundError."""
+async def find_conversation(
+    source: Source, path: str | None, framework: str | None = None
+) -> tuple[Decoder, list[str], str]:
+    """Return an agent's decoder, its paths, and the given or default path. Raises NotFoundError.
+
+    `framework` is the agent's attribute of that name, if the caller has read it.
+    """
     agent_id = source.agent_id
-    decoder, paths = await detect(source)
+    decoder = decoder_of(framework)
+    paths = await decoder.paths(source) if decoder else []
+    if not paths:
+        decoder, paths = await detect(source)
     if decoder is None:
         raise NotFoundError(
             f"agent {agent_id!r} has no conversation at commit {source.commit_ts}; only the"

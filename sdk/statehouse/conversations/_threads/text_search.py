@@ -16,16 +16,17 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 from statehouse._shared.json_escapes import json_spellings
 from statehouse._shared.text_folding import fold, fold_character
 from statehouse._text_matching import as_read, pieces_for_node, term_spans
-from statehouse.conversations._decoding.decoders import decoder_of
+from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.overview import UNREADABLE
-from statehouse.conversations._threads.reading import list_paths, read
+from statehouse.conversations._threads.reading import find_conversation
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     Conversation,
@@ -202,8 +203,21 @@ async def search_thread(
     client: AsyncStatehouse, thread: Thread, query: TextQuery, limit: int
 ) -> Matches:
     """Search a thread, including its id, metadata and tags."""
+    (matches,) = await search_threads(client, [thread], query, limit)
+    return matches
+
+
+@for_both_clients
+async def search_threads(
+    client: AsyncStatehouse, threads: Sequence[Thread], query: TextQuery, limit: int
+) -> list[Matches]:
+    """Like `search_thread` for each thread, with requests that they share."""
+    return await read_together(client, threads, partial(_search_thread, query, limit))
+
+
+async def _search_thread(query: TextQuery, limit: int, source: Source, thread: Thread) -> Matches:
     try:
-        matches: Matches = await search_conversation(client, thread.agent_id, "", query, limit)
+        matches = await _search_path(source, "", query, limit, thread.framework)
     except UNREADABLE:
         matches = Matches(is_partial=True)
     if not matches.hits and (label := _matching_label(thread, query)):
@@ -231,43 +245,38 @@ async def search_conversation(
     client: AsyncStatehouse, agent_id: str, path: str | None, query: TextQuery, limit: int
 ) -> Matches:
     """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
+    source = Source(client, agent_id, (await client.as_of(None, agent_id)).commit_ts)
+    return await _search_path(source, path, query, limit)
+
+
+async def _search_path(
+    source: Source, path: str | None, query: TextQuery, limit: int, framework: str | None = None
+) -> Matches:
+    decoder, paths, path = await find_conversation(source, path, framework)
+    read = partial(decoder.read_with_abandoned, source, paths, path)
     collector = _Collector(query, limit)
     matches = collector.matches
     searched_paths = {""}
-    page = await _read_page(client, agent_id, path, at=None, before=None)
+    before = None
     while True:
+        page = await read(_STEPS_PER_READ, before)
+        # The limit also cuts subgraphs, and no other page has their earlier steps.
+        if _has_cut_subgraph(page):
+            page = await read(None, before)
         steps = list(_newest_first(page.all_steps))
         collector.search_steps(steps)
         if matches.has_more:
             return matches
         for step in steps:
             searched_paths.update(subgraph.path for subgraph in step.subgraphs)
-        if not page.earlier:
+        if not (before := page.earlier):
             break
-        page = await _read_page(client, agent_id, path, at=page.commit_ts, before=page.earlier)
-    if decoder := decoder_of(page.framework):
-        initial_state = await decoder.initial_state(Source(client, agent_id, page.commit_ts))
-        collector.search_initial_state(initial_state)
+    collector.search_initial_state(await decoder.initial_state(source))
     is_main_conversation = not page.path
-    if is_main_conversation and not matches.hits:
-        # No step leads to a subagent that has not returned yet, so its messages were not searched.
-        stored_paths = await list_paths(client, agent_id, page.commit_ts)
-        if not searched_paths.issuperset(stored_paths):
-            matches.is_partial = True
+    # No step leads to a subagent that has not returned yet, so its messages were not searched.
+    if is_main_conversation and not matches.hits and not searched_paths.issuperset(paths):
+        matches.is_partial = True
     return matches
-
-
-async def _read_page(
-    client: AsyncStatehouse, agent_id: str, path: str | None, *, at: int | None, before: str | None
-) -> Conversation:
-    """Read the steps before a cursor, each with all the steps of its subgraphs."""
-    page: Conversation = await read(
-        client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before
-    )
-    # The limit also cuts subgraphs, and no other page has their earlier steps.
-    if _has_cut_subgraph(page):
-        page = await read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
-    return page
 
 
 def _has_cut_subgraph(page: Conversation) -> bool:

@@ -271,6 +271,21 @@ class LangGraphDecoder(Decoder):
         """Return artifacts and content blocks, delta channels, and the data of unfinished tasks."""
         return await unshown_state(GraphReader(source, path))
 
+    async def stored_messages(self, source: Source) -> Sequence[Message] | None:
+        """Return the list in the latest checkpoint, unless a task has written to it since."""
+        reader = GraphReader(source, "")
+        head = await reader.latest(1)
+        if head is None or head.loss:
+            return None
+        name = await message_channel(reader, head)
+        if name == PREVIOUS or not head.is_array(name):
+            return None
+        (tasks,) = await reader.tasks([head])
+        # The input of a run that has just started is in a channel of its own.
+        if tasks or START in head.descriptors:
+            return None
+        return await MessageChannel(reader, name).messages(head)
+
     async def assumes_reducer(self, source: Source, path: str) -> bool:
         """Return whether there are writes of a delta channel, or pending ones, to apply."""
         reader = GraphReader(source, path)
