@@ -2443,6 +2443,8 @@ export interface components {
         /**
          * CheckpointListRequest
          * @description Without `thread_id`, all threads. Without `checkpoint_ns`, all graphs of a thread.
+         *
+         *     With `as_changes`, a checkpoint leaves out what it shares with the one before it in the page.
          */
         CheckpointListRequest: {
             /** @default null */
@@ -2465,14 +2467,48 @@ export interface components {
             limit?: number;
             /** @default null */
             cursor?: string | null;
+            /** @default false */
+            as_changes?: boolean;
         };
         /**
          * CheckpointPage
          * @description Pass `cursor` in the next request until it is null. Any page may be short or empty.
          */
         CheckpointPage: {
-            checkpoints: components["schemas"]["StoredCheckpoint"][];
+            checkpoints: components["schemas"]["ListedCheckpoint"][];
             cursor: string | null;
+        };
+        /**
+         * ListedCheckpoint
+         * @description Each channel is in one of `values`, `appended` and `unchanged`.
+         *
+         *     The last two refer to the previous checkpoint of the page, and are empty without `as_changes`.
+         */
+        ListedCheckpoint: {
+            thread_id: string;
+            checkpoint_ns: string;
+            parent_id: string | null;
+            fields: Record<string, unknown>;
+            values: {
+                [key: string]: components["schemas"]["SerializedValue"];
+            };
+            /** @description A JSON object, as text. */
+            metadata: string;
+            pending_writes: components["schemas"]["PendingWrite"][];
+            /** @default {} */
+            appended?: {
+                [key: string]: components["schemas"]["SharedList"];
+            };
+            /** @default [] */
+            unchanged?: string[];
+        };
+        /**
+         * SharedList
+         * @description A list that has the first `kept` items of the previous checkpoint's, and then `items`.
+         */
+        SharedList: {
+            kept: number;
+            items: string[];
         };
         /**
          * CheckpointPutRequest

@@ -27,7 +27,9 @@ from statehouse.integrations.langgraph._remote.values import (
     Cursor,
     RawCheckpoint,
     RawValue,
+    RawValues,
     TaskWrites,
+    changes_of,
 )
 
 if TYPE_CHECKING:
@@ -161,7 +163,10 @@ async def get(caller: Caller, request: CheckpointAddress) -> CheckpointGetRespon
 
 
 class CheckpointListRequest(Body):
-    """Without `thread_id`, all threads. Without `checkpoint_ns`, all graphs of a thread."""
+    """Without `thread_id`, all threads. Without `checkpoint_ns`, all graphs of a thread.
+
+    With `as_changes`, a checkpoint leaves out what it shares with the one before it in the page.
+    """
 
     thread_id: Name | None = None
     checkpoint_ns: str | None = None
@@ -170,12 +175,43 @@ class CheckpointListRequest(Body):
     before: str | None = None
     limit: Limit = 100
     cursor: str | None = None
+    as_changes: bool = False
+
+
+class SharedList(msgspec.Struct):
+    """A list that has the first `kept` items of the previous checkpoint's, and then `items`."""
+
+    kept: int
+    items: list[str]
+
+
+class ListedCheckpoint(StoredCheckpoint):
+    """Each channel is in one of `values`, `appended` and `unchanged`.
+
+    The last two refer to the previous checkpoint of the page, and are empty without `as_changes`.
+    """
+
+    appended: dict[str, SharedList] = msgspec.field(default_factory=dict)
+    unchanged: list[str] = msgspec.field(default_factory=list)
+
+    @classmethod
+    def after(cls, previous: RawValues, saved: RawCheckpoint) -> Self:
+        listed = cls.of(saved._replace(values={}))
+        for name, change in changes_of(saved.values, previous).items():
+            if change is None:
+                listed.unchanged.append(name)
+            elif isinstance(change, Appended):
+                items = [item.data.decode() for item in change.items]
+                listed.appended[name] = SharedList(change.kept, items)
+            else:
+                listed.values[name] = SerializedValue.of(change)
+        return listed
 
 
 class CheckpointPage(msgspec.Struct):
     """Pass `cursor` in the next request until it is null. Any page may be short or empty."""
 
-    checkpoints: list[StoredCheckpoint]
+    checkpoints: list[ListedCheckpoint]
     cursor: str | None
 
 
@@ -189,8 +225,14 @@ async def list_checkpoints(caller: Caller, request: CheckpointListRequest) -> Ch
     config: RunnableConfig = {"configurable": {name: getattr(request, name) for name in names}}
     cursor = None if request.cursor is None else _parse(request.cursor, Cursor, "cursor")
     filter = _parse(request.filter, dict[str, Any], "filter")
-    saved, cursor = await _saver(caller).page(config, filter, request.before, request.limit, cursor)
-    return CheckpointPage(list(map(StoredCheckpoint.of, saved)), cursor and json.dumps(cursor))
+    saved, cursor = await _saver(caller).page(
+        config, filter, request.before, request.limit, cursor, as_changes=request.as_changes
+    )
+    listed, previous = [], RawValues()
+    for checkpoint in saved:
+        listed.append(ListedCheckpoint.after(previous, checkpoint))
+        previous = checkpoint.values if request.as_changes else {}
+    return CheckpointPage(listed, cursor and json.dumps(cursor))
 
 
 class ChannelWrite(Body):

@@ -145,6 +145,18 @@ export function changesOf(values: Values, parent: Values): Changes {
   return { values: Object.fromEntries(whole), appended: Object.fromEntries(appended), unchanged };
 }
 
+/** Return all values of a listed checkpoint, given those of the one before it in its page. */
+export function listedValues(
+  { values, appended = {}, unchanged = [] }: Schemas["ListedCheckpoint"],
+  previous: Record<string, SerializedValue>,
+): Record<string, SerializedValue> {
+  const lists = Object.entries(appended).map(([name, { kept, items }]) => {
+    return [name, { items: (previous[name]?.items ?? []).slice(0, kept).concat(items) }];
+  });
+  const same = unchanged.map((name) => [name, previous[name]]);
+  return Object.fromEntries([...Object.entries(values), ...lists, ...same]);
+}
+
 function commonLength(first: string[], second: string[]): number {
   const index = first.findIndex((item, position) => item !== second[position]);
   return index < 0 ? first.length : index;

@@ -302,6 +302,34 @@ test("another serializer's bytes are stored as they are", async () => {
   expect(await textsOf(saver)).toEqual(["a", "North.", "b", "North."]);
 });
 
+test("a listing receives what its checkpoints share about once", async () => {
+  let receivedBytes = 0;
+  const saver = newSaver({
+    fetch: async (url, init) => {
+      const response = await fetch(url, init);
+      if (url.endsWith("/list")) receivedBytes += (await response.clone().text()).length;
+      return response;
+    },
+  });
+  const notes = "n".repeat(20_000);
+  const stored: Record<string, unknown>[] = [];
+  let config: RunnableConfig = THREAD;
+  for (let step = 0; step < 30; step++) {
+    const lines = Array.from({ length: step }, (_, line) => `${line}`.padEnd(2000, "."));
+    if (step === 20) lines[10] = "edited";
+    const channel_values = { lines, ...(step % 10 !== 5 && { notes }), step };
+    const channel_versions = { lines: step + 1, notes: step + 1, step: step + 1 };
+    const checkpoint = { ...emptyCheckpoint(), channel_values, channel_versions };
+    const metadata = { source: "loop", step, parents: {} } as const;
+    config = await saver.put(config, checkpoint, metadata, channel_versions);
+    stored.unshift(channel_values);
+  }
+
+  const listed = await collect(saver.list(THREAD));
+  expect(listed.map(({ checkpoint }) => checkpoint.channel_values)).toEqual(stored);
+  expect(receivedBytes).toBeLessThan(JSON.stringify(stored).length / 5);
+});
+
 test("a long listing is paged", async () => {
   const saver = newSaver();
   const ids: string[] = [];

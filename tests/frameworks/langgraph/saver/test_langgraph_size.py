@@ -16,9 +16,10 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
 from statehouse._session.session import Session
+from statehouse._wire import decode
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import INTERRUPT, STOPPED
-from statehouse.integrations.langgraph._saver import reader
+from statehouse.integrations.langgraph._saver import cached_rows, listed_chunks, reader
 from statehouse.integrations.langgraph._saver.tagging import Tagger
 
 from statehouse import Statehouse
@@ -235,14 +236,50 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
         saver.put_writes(checkpoint_writer.put(log=[*range(number)]), [("log", number)], "task")
     calls = record_rpc_names(saver, monkeypatch)
     checkpoints = list(saver.list(THREAD))
-    assert calls == ["ReadMany"] * 3
+    # One request finds them. Each batch takes one to list its chunks, and one to read them.
+    assert calls == ["ReadMany"] * 5
     assert checkpoints[49:] == [saver.get_tuple(saved.config) for saved in checkpoints[49:]]
     # Treat every checkpoint as large.
-    monkeypatch.setattr(reader, "LOAD_BYTES_MAX", 1)
+    monkeypatch.setattr(listed_chunks, "_NEW_CHUNKS_MAX", 0)
+    monkeypatch.setattr(reader, "PAGE_ROWS_MAX", 1)
     calls.clear()
     listing = saver.list(THREAD)
     assert [next(listing), next(listing)] == checkpoints[:2]
-    assert calls == ["ReadMany"] * 3
+    assert calls == ["ReadMany"] * 5
+
+
+def test_a_listing_reads_each_version_of_a_chunk_once(saver, monkeypatch):
+    checkpoint_writer, lines = CheckpointWriter(saver), [f"{n}" * 500 for n in range(150)]
+    for count in range(len(lines)):
+        checkpoint_writer.put(log=lines[:count])
+    received, value_of, create = [], decode.result_of, cached_rows.Row.create
+
+    def result_of(record, *arguments):
+        received.append((record.key, record.commit_ts))
+        return value_of(record, *arguments)
+
+    def create_row(key, value, commit_ts, time_us):
+        received.append((key, commit_ts))
+        return create(key, value, commit_ts, time_us)
+
+    monkeypatch.setattr(decode, "result_of", result_of)
+    monkeypatch.setattr(cached_rows.Row, "create", create_row)
+    logs = [saved.checkpoint["channel_values"]["log"] for saved in saver.list(THREAD)]
+    assert logs == [lines[:count] for count in reversed(range(len(lines)))]
+    chunks = [version for version in received if "/channel/" in version[0]]
+    assert len(chunks) == len(set(chunks)) >= len(lines) - 1
+
+
+def test_a_listing_yields_no_chunk_that_was_erased_after_it_read_that(url, namespace, saver):
+    checkpoint_writer = CheckpointWriter(saver)
+    for number in range(40):
+        checkpoint_writer.put(text="the same in every checkpoint", number=number)
+    listing = saver.list(THREAD)
+    next(listing)
+    with Statehouse(url, namespace) as client:
+        client.erase("t", prefix="langgraph/channel/")
+    # The rest of the first batch was already in memory.
+    assert len(list(listing)) == listed_chunks.SharedChunks().batch_size - 1
 
 
 def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):

@@ -1,7 +1,9 @@
 """Checkpoints whose values another process has serialized. Those are never parsed."""
 
+import operator
 from collections.abc import Mapping
 from hashlib import sha256
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import msgspec
@@ -80,11 +82,30 @@ def applied(changes: Changes, parent: RawValues) -> RawValues:
     return values
 
 
+def changes_of(values: RawValues, other: RawValues) -> Changes:
+    """Return the changes that `applied` needs to make these values from another checkpoint's."""
+    changes: dict[str, RawValue | Appended | None] = {}
+    for name, value in values.items():
+        before = other.get(name)
+        if value == before:
+            changes[name] = None
+        elif isinstance(value, list) and isinstance(before, list):
+            kept = sum(takewhile(bool, map(operator.eq, value, before)))
+            changes[name] = Appended(kept, value[kept:])
+        else:
+            changes[name] = value
+    return changes
+
+
 def digest_of(values: RawValues) -> str:
     """Identify values by their content. The digest is never stored."""
     return sha256(msgspec.msgpack.encode(sorted(values.items()))).hexdigest()[:32]
 
 
-def size_bytes(value: RawValue) -> int:
-    """Return the size of a value's serialized form."""
+def size_bytes(value: RawValue | Appended | None) -> int:
+    """Return the size of the serialized form of a value, or of what a change adds."""
+    if value is None:
+        return 0
+    if isinstance(value, Appended):
+        value = value.items
     return sum([len(item.data) for item in value]) if isinstance(value, list) else len(value.data)

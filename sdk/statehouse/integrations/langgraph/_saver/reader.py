@@ -18,7 +18,6 @@ from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.chunks import (
-    CHUNK_BYTES_MAX,
     Descriptor,
     Layout,
     chunk_count,
@@ -45,6 +44,7 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
 from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows, lineage_of
+from statehouse.integrations.langgraph._saver.listed_chunks import Listed, SharedChunks
 from statehouse.integrations.langgraph._saver.origins import is_witness, origins_of, witness_query
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 
@@ -90,9 +90,6 @@ ANCESTOR_BATCH_SIZE: Final = 100
 PAGE_ROWS_MAX: Final = 1000
 """The most rows that a load asks for at a time. A busy node throttles a read after 0.2 s of CPU
 time, and needs about half of that for so many rows that it has not verified before."""
-
-LOAD_BYTES_MAX: Final = 100_000_000
-"""The limit per read, estimated as if every chunk had the maximum size."""
 
 AFTER_FAILED_RUN: Final = (
     "Continue from the latest checkpoint. If a run failed with this error, roll it back with"
@@ -255,11 +252,15 @@ async def _read_channel(
 
 
 async def read_chunks(
-    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[tuple[Get | Scan, int]] = ()
+    client: AsyncStatehouse,
+    matches: Sequence[Match],
+    others: Sequence[tuple[Get | Scan, int]] = (),
+    shared: SharedChunks | None = None,
 ) -> tuple[list[list[Any]], list[Any]]:
     """Return the rows of each checkpoint's values, and the results of other queries.
 
-    It takes one request, unless there are more queries than fit in one.
+    It takes one request, unless there are more queries than fit in one. With `shared`, a second
+    one reads each distinct chunk, and the rows may be those of only the first checkpoints.
 
     Raises:
         TrimmedError: Retention has removed a value that a graph had at one of the checkpoints.
@@ -268,7 +269,7 @@ async def read_chunks(
     witnesses = [witness_query(graph, record, record.commit_ts) for graph, record in matches]
     trimmed = None
     try:
-        chunks, results = await _read_chunks(client, matches, [*others, *witnesses])
+        chunks, results = await _read_chunks(client, matches, [*others, *witnesses], shared)
         if all(map(is_witness, results[len(others) :], records)):
             return chunks, results[: len(others)]
     except TrimmedError as error:
@@ -276,14 +277,20 @@ async def read_chunks(
     origins = await origins_of(client, [(graph, record.commit_ts) for graph, record in matches])
     if trimmed and origins == [graph for graph, _ in matches]:
         raise trimmed
-    return await _read_chunks(client, list(zip(origins, records, strict=True)), others)
+    return await _read_chunks(client, list(zip(origins, records, strict=True)), others, shared)
 
 
 async def _read_chunks(
-    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[tuple[Get | Scan, int]]
+    client: AsyncStatehouse,
+    matches: Sequence[Match],
+    others: Sequence[tuple[Get | Scan, int]],
+    shared: SharedChunks | None,
 ) -> tuple[list[list[Any]], list[Any]]:
     plans = [_chunk_queries(*match) for match in matches]
-    queries = [*chain.from_iterable(plans), *others]
+    queries: list[tuple[Get | Scan, int]] = [*chain.from_iterable(plans)]
+    if shared is not None:
+        queries = [(query, NO_VALUES) for query, _ in queries]
+    queries += others
     results = []
     for batch in batches(queries, lambda query: query_bytes(query[0])):
         results += await read_changed(client, batch)
@@ -295,6 +302,12 @@ async def _read_chunks(
             if values_after == ALL_VALUES:
                 rows += found
         chunks.append(rows)
+    if shared is not None:
+        listings = [
+            Listed(graph.thread, record.commit_ts, rows)
+            for (graph, record), rows in zip(matches, chunks, strict=True)
+        ]
+        chunks = await shared.read(client, listings)
     return chunks, list(remaining)
 
 
@@ -328,27 +341,32 @@ async def load(
 
 
 async def load_first(
-    client: AsyncStatehouse, codec: Codec, matches: list[Match]
+    client: AsyncStatehouse, codec: Codec, matches: list[Match], shared: SharedChunks
 ) -> tuple[Iterator[CheckpointTuple], list[Match]]:
     """Load as many leading checkpoints as fit in one read. Return them and the remaining ones.
 
-    They are deserialized lazily. Those with an erased or trimmed value are skipped.
+    They are deserialized lazily. Those with an erased or trimmed value are skipped. Pass the
+    same `shared` to all calls of one listing.
     """
-    batch = next(batches(matches, _size_upper_bound, operations=2, bytes_max=LOAD_BYTES_MAX))
+    likely_to_fit = matches[: shared.batch_size]
+    batch = next(batches(likely_to_fit, _listed_rows, operations=2, bytes_max=PAGE_ROWS_MAX))
+    # A single checkpoint has nothing to share, and takes one request instead of two.
+    is_alone = len(matches) == 1 and not shared
     while True:
         try:
-            chunks, links = await _read_with_links(client, batch)
+            chunks, links = await _read_with_links(client, batch, None if is_alone else shared)
             break
         except TrimmedError:
             if len(batch) == 1:
                 # All earlier checkpoints of that graph are trimmed too.
                 return iter(()), [item for item in matches if item[0] != batch[0][0]]
             batch = batch[: len(batch) // 2]
-    return _readable(codec, batch, chunks, links), matches[len(batch) :]
+    count = len(chunks)
+    return _readable(codec, batch[:count], chunks, links[:count]), matches[count:]
 
 
 async def _read_with_links(
-    client: AsyncStatehouse, matches: list[Match]
+    client: AsyncStatehouse, matches: list[Match], shared: SharedChunks | None = None
 ) -> tuple[list[list[Any]], list[_Links]]:
     """Return the rows of each checkpoint's values, and its links."""
     queries: list[tuple[Get | Scan, int]] = []
@@ -356,7 +374,7 @@ async def _read_with_links(
         queries.append((Scan(graph.thread, graph.writes(record.value["id"])), ALL_VALUES))
         if parent_id := record.value["parent"]:
             queries.append((Get(graph.thread, graph.checkpoint(parent_id)), NO_VALUES))
-    chunks, results = await read_chunks(client, matches, queries)
+    chunks, results = await read_chunks(client, matches, queries, shared)
     remaining, links = iter(results), []
     for _, record in matches:
         write_rows = next(remaining)
@@ -392,11 +410,11 @@ def _decode(
     return checkpoint_of(codec, graph, record, values, writes, has_parent=links.has_parent)
 
 
-def _size_upper_bound(match: Match) -> int:
-    """Return an upper bound on the size of a checkpoint's values."""
+def _listed_rows(match: Match) -> int:
+    """Return the number of a checkpoint's chunks, and one more for its pending writes."""
     _, record = match
     counts = [chunk_count(Descriptor.of(record.value, name)) for name in record.value["values"]]
-    return (1 + sum(counts)) * CHUNK_BYTES_MAX
+    return 1 + sum(counts)
 
 
 def lost_value_error(graph: GraphKeys, record: Any, description: str) -> LostValueError:
