@@ -100,3 +100,12 @@ def _paths(root: str, names: Sequence[str], depth: int) -> tuple[str, str]:
         full_path += f"/{quoted}"
         shortened += f"/{fit_segment(quoted, available_bytes)}"
     return full_path, shortened
+
+
+def may_have_metadata(key: str, value: object) -> bool:
+    """Return False if a record cannot hold a thread's metadata, and so needs no redaction.
+
+    Every integration stores metadata in a reserved key, or under a key or field with that word in
+    its name. This test spares most records the decoders, which are slow to import.
+    """
+    return key.startswith(RESERVED) or "metadata" in key or "metadata" in repr(value)

@@ -1,5 +1,6 @@
 """Entry point of `statehousectl` and `python -m statehouse.cli`."""
 
+import gc
 import os
 import signal
 
@@ -7,6 +8,8 @@ import signal
 _previous_handler = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 # By default gRPC logs every failed connection attempt.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+# Imports create many objects and no garbage, so the default of 700 only examines them repeatedly.
+gc.set_threshold(50_000)
 
 from statehouse.cli.main import main  # noqa: E402  # the handler is set above
 

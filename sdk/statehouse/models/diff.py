@@ -192,12 +192,28 @@ def _is_lost_item(steps: tuple[str | int, ...], _old: Any, new: Any) -> bool:
 
 def _fitted_text(change: FieldChange, room: int) -> str:
     """Return a change without its `~`, and with its values cut if it is longer than `room`."""
-    text = _change_text(change, SUMMARY_WIDTH_MAX).removeprefix("~ ")
-    if len(text) <= room:
-        return text
+    if not _is_surely_longer(change, room):
+        text = _change_text(change, SUMMARY_WIDTH_MAX).removeprefix("~ ")
+        if len(text) <= room:
+            return text
     side_count = 2 if change.kind == "changed" else 1
     side_width = (room - len(f"{change.path}:  -> ")) // side_count
     return _change_text(change, max(side_width, _SIDE_WIDTH_MIN)).removeprefix("~ ")
+
+
+def _is_surely_longer(change: FieldChange, room: int) -> bool:
+    """Return whether a change replaces a text so long that formatting it in full is in vain."""
+    before, after = change.before, change.after
+    if not (isinstance(before, str) and isinstance(after, str)) or _has_long_start(before, after):
+        return False
+    shown_chars_max = SUMMARY_WIDTH_MAX // 2
+    return min(len(before), shown_chars_max) + min(len(after), shown_chars_max) >= room
+
+
+def _has_long_start(before: str, after: str) -> bool:
+    """Return whether two texts have more of their start in common than is shown as context."""
+    start = before[: _CONTEXT_CHARS + 1]
+    return len(start) > _CONTEXT_CHARS and after.startswith(start)
 
 
 def _change_text(change: FieldChange, side_width: int) -> str:
@@ -208,11 +224,11 @@ def _change_text(change: FieldChange, side_width: int) -> str:
 
 def from_first_difference(before: Any, after: Any, width: int) -> tuple[Any, Any]:
     """Drop the common start of two strings, if a cut at `width` would hide where they differ."""
-    if not (isinstance(before, str) and isinstance(after, str)):
+    if not (isinstance(before, str) and isinstance(after, str) and _has_long_start(before, after)):
         return before, after
     common = commonprefix([before, after])  # noqa: RUF071 - these are not paths
     is_cut = any(format_value_summary(side, width).endswith('..."') for side in (before, after))
-    if not is_cut or len(common) <= _CONTEXT_CHARS or len(compact_json(common)) < width // 2:
+    if not is_cut or len(compact_json(common)) < width // 2:
         return before, after
     start = len(common) - _CONTEXT_CHARS
     return "..." + before[start:], "..." + after[start:]

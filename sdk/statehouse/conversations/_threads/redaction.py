@@ -1,20 +1,29 @@
 """Prepares stored records for display, without the credentials in the metadata of threads."""
 
+from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
+from statehouse._values.names import may_have_metadata
 from statehouse.conversations._decoding.decoders import installed
 from statehouse.conversations._decoding.tagging import FRAMEWORK, LABELS
 from statehouse.conversations.credentials import REDACTED, is_credential, with_redacted_field
 from statehouse.conversations.model import Conversation, Step
 from statehouse.errors import MergeConflict
 from statehouse.models.attributes import FoundAgent
-from statehouse.models.events import AttributesChange, Operation
+from statehouse.models.events import AttributesChange, Operation, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.models.merge import MergedKey
 from statehouse.models.state import StateResult
 
 T = TypeVar("T")
+
+_FIELDS_WITH_RECORDS: Final[dict[type, tuple[str, ...]]] = {
+    ReplayEvent: ("operations",),
+    Operation: ("value", "before", "system_change"),
+    StateResult: ("value",),
+}
+_RECORDS: Final = (Operation, StateResult, KeyVersion, MergedKey)
 
 
 def for_display(result: T) -> T:
@@ -30,10 +39,7 @@ def redacted_value(key: str, value: Any) -> Any:
     """Return the value of a key without the credentials in any thread metadata that it holds."""
     if key.startswith(LABELS):
         return with_redacted_field(value, "metadata")
-    # Every integration stores metadata under a key or field with that word in its name. Without
-    # the word, the decoders are not needed, and importing them would slow down `statehousectl get`.
-    may_have_metadata = "metadata" in key or "metadata" in repr(value)
-    if not may_have_metadata:
+    if not may_have_metadata(key, value):
         return value
     for decoder in installed():
         value = decoder.redacted(key, value)
@@ -45,8 +51,11 @@ def _redacted(item: Any) -> Any:
 
     The functions below compare by identity, so that they copy only what contains a change.
     """
-    if item is None or isinstance(item, str | int):
+    if item is None or isinstance(item, (str, int)):
         return item
+    # A replay has thousands of these, and only a few of their fields can hold a record.
+    if type(item) in _FIELDS_WITH_RECORDS:
+        return _redacted_fields(item, _FIELDS_WITH_RECORDS[type(item)])
     if isinstance(item, Conversation | Step):
         return item  # Their decoders have already redacted them.
     if isinstance(item, list | tuple):
@@ -61,7 +70,8 @@ def _redacted(item: Any) -> Any:
         return replace(item, attributes=item.attributes | hidden)
     is_dataclass_instance = is_dataclass(item) and not isinstance(item, type)
     if is_dataclass_instance:
-        return _redacted_dataclass(item)
+        # `replace` cannot set the other fields.
+        return _redacted_fields(item, [field.name for field in fields(item) if field.init])
     return item
 
 
@@ -93,19 +103,17 @@ def _redacted_attributes_change(change: AttributesChange) -> AttributesChange:
     return replace(change, attributes=tuple(pairs))
 
 
-def _redacted_dataclass(instance: Any) -> Any:
+def _redacted_fields(instance: Any, names: Iterable[str]) -> Any:
     stored_value_fields = _stored_value_fields(instance)
     changes = {}
-    for field in fields(instance):
-        if not field.init:
-            continue  # `replace` cannot set it.
-        value = getattr(instance, field.name)
-        if field.name in stored_value_fields:
+    for name in names:
+        value = getattr(instance, name)
+        if name in stored_value_fields:
             shown = redacted_value(instance.key, value)
         else:
             shown = _redacted(value)
         if shown is not value:
-            changes[field.name] = shown
+            changes[name] = shown
     if not changes:
         return instance
     return replace(instance, **changes)
@@ -113,7 +121,7 @@ def _redacted_dataclass(instance: Any) -> Any:
 
 def _stored_value_fields(instance: Any) -> tuple[str, ...]:
     """Return the names of the fields that hold a stored value of the key `instance.key`."""
-    if isinstance(instance, Operation | StateResult | KeyVersion | MergedKey):
+    if isinstance(instance, _RECORDS):
         return ("value",)
     if isinstance(instance, MergeConflict):
         return ("base", "source", "target")
