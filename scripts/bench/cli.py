@@ -42,6 +42,7 @@ SECTIONS: Final = {
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
     "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
+    "large_histories": "the history of a long thread; diff, merge and rollback in a large agent",
     "scan": "a text search of 1,000 threads, compared with PostgreSQL's ILIKE",
     "expiry": "the time to erase idle threads, and the disk space that deleted ones leave",
     "purge": "what purging trimmed history from 1 GB costs, and the commit latency meanwhile",
@@ -89,7 +90,7 @@ def _commit(text: str) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     sections = [
-        f"  {name:<15}{summary}{' (optional)' if name in OPTIONAL else ''}"
+        f"  {name:<16}{summary}{' (optional)' if name in OPTIONAL else ''}"
         for name, summary in SECTIONS.items()
     ]
     parser = argparse.ArgumentParser(

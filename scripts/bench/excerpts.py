@@ -15,6 +15,7 @@ from scripts.bench.results import Report, Row
 FIGURES: Final = {
     "memories": ".*",
     "chat_history": ".*",
+    "large_histories": ".*",
     "importing": ".*",
     "age": ".*",
     "purge": ".*",

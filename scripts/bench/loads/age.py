@@ -103,7 +103,7 @@ def _expect(actual: object, expected: object) -> None:
         raise BenchmarkError(f"a measured call returned {actual!r} instead of {expected!r}")
 
 
-def _received_bytes() -> int:
+def tcp_bytes_received() -> int:
     """Return what the open TCP connections of this process have received."""
     total = 0
     for descriptor in map(int, os.listdir("/proc/self/fd")):
@@ -152,7 +152,7 @@ class Application:
         self._connection.close()
 
     async def received_bytes(self) -> int:
-        return _received_bytes()
+        return tcp_bytes_received()
 
     async def memory_mib(self) -> float:
         return psutil.Process().memory_info().rss / 2**20
