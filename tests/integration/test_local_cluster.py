@@ -43,8 +43,9 @@ def _with_any_leader(transcript: str) -> str:
 
 
 @pytest.mark.slow
-def test_the_readme_fails_over_replaces_a_member_and_restarts(tmp_path):
-    page = markdown.snippets("README.md", (SCRIPT.parents[1] / "README.md").read_text("utf-8"))
+def test_the_guide_fails_over_replaces_a_member_and_restarts(tmp_path):
+    name = "docs/local-cluster.md"
+    page = markdown.snippets(name, (SCRIPT.parents[1] / name).read_text("utf-8"))
     transcripts = [
         replace(snippet, not_run="", code=_with_any_leader(snippet.code))
         for snippet in page
