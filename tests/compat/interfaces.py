@@ -1,7 +1,6 @@
 """Describes the public interfaces as lines of text. A compatible change only adds lines.
 
-`python -m tests.compat.interfaces` prints them. Of the provisional interfaces, they have the
-HTTP API and the exported names, so that those do not change by accident.
+`python -m tests.compat.interfaces` prints them.
 """
 
 import re
@@ -13,7 +12,6 @@ from statehouse.gateway import openapi
 from statehouse_proto import services
 
 import statehouse
-from statehouse import errors, models
 from tests.compat import operations, signatures
 
 _Field = descriptor_pb2.FieldDescriptorProto
@@ -23,10 +21,8 @@ _REQUIRES = " requires "
 
 def describe() -> list[str]:
     python = [f"python {name}" for name in statehouse.__all__]
-    for module in (errors, models):
-        python += [f"python {module.__name__}.{name}" for name in module.__all__]
-    stable = (*signatures.describe(), *operations.describe())
-    return sorted({*_grpc(), *_http(), *_typescript(), *python, *stable})
+    programs = (*signatures.describe(), *operations.describe())
+    return sorted({*_grpc(), *_http(), *_typescript(), *python, *programs})
 
 
 def breaking_changes(frozen: list[str], current: list[str]) -> list[str]:

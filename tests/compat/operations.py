@@ -1,4 +1,4 @@
-"""Describes the stable commands, options, settings and metrics for interfaces.py."""
+"""Describes the commands, options, settings and metrics for interfaces.py."""
 
 import dataclasses
 import inspect
@@ -14,7 +14,6 @@ from statehouse_server.config import NodeConfig
 from statehouse_server.node.monitoring.metrics import METRICS
 
 from statehouse import config
-from tests.compat import stable
 
 PROGRAMS = {
     "statehousectl": statehousectl,
@@ -22,10 +21,6 @@ PROGRAMS = {
     "statehouse-import": importers.main,
     "statehouse-export": importers.export,
 }
-PROVISIONAL = {
-    f"command statehousectl {name}" for name in ("console --model", "serve --mcp", "serve --model")
-}
-"""The options of stable commands that docs/compatibility.md calls provisional."""
 
 
 def describe() -> Iterator[str]:
@@ -52,11 +47,11 @@ def describe_command(name, command) -> Iterator[str]:
             spellings = [*parameter.opts, *parameter.secondary_opts]
         if parameter.required:
             yield f"{name} requires {max(spellings, key=len)}"
-        for full_name in {f"{name} {spelling}" for spelling in spellings} - PROVISIONAL:
-            yield from _parameter(full_name, parameter)
+        for spelling in spellings:
+            yield from _parameter(f"{name} {spelling}", parameter)
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for child in stable.COMMANDS.get(name.removeprefix("command "), ()):
+        for child in command.list_commands(context):
             if subcommand := command.get_command(context, child):
                 yield from describe_command(f"{name} {child}", subcommand)
 

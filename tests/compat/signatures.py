@@ -1,4 +1,4 @@
-"""Describes the stable Python API for interfaces.py, with one line for each fact.
+"""Describes the public Python API for interfaces.py, with one line for each fact.
 
 Annotations, and members that other packages define, are left out: they depend on the versions of
 Python and of those packages.
@@ -10,13 +10,21 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Unpack, get_args, get_origin
 
-from tests.compat import stable
+_MODULES = [
+    f"statehouse{suffix}"
+    for suffix in (
+        *("", ".errors", ".groups", ".models", ".conversations", ".forgetting", ".provenance"),
+        *(".testing", ".integrations.chat", ".integrations.langgraph"),
+    )
+]
+"""The public modules that can be imported with what `scripts/test` installs."""
 
 _INTERNAL = {"TooLargeError.for_limit"}
 """Members of results and errors that have no underscore only because our other modules use them."""
 
 _CONSTRUCTED = {
-    *("Statehouse", "Chat", "StatehouseSaver", "StatehouseStore"),
+    *("Statehouse", "Chat", "StatehouseSaver", "StatehouseStore", "ModelJudge"),
+    *("Embedder", "LocalCluster", "Server"),
     *("Get", "Grant", "Head", "LeaseToken", "Quota", "Scan"),
 }
 """The classes that programs call. The others are results, which may gain a required field."""
@@ -27,11 +35,10 @@ _PROTOCOLS = {
 
 
 def describe() -> Iterator[str]:
-    for module_name, listed in stable.EXPORTS.items():
+    for module_name in _MODULES:
         module = import_module(module_name)
         for name in module.__all__:
-            if name.removeprefix("Async") in listed:
-                yield from describe_object(f"python {module_name}.{name}", getattr(module, name))
+            yield from describe_object(f"python {module_name}.{name}", getattr(module, name))
 
 
 def describe_object(name, value) -> Iterator[str]:
@@ -42,10 +49,8 @@ def describe_object(name, value) -> Iterator[str]:
         yield from _function(name, value)
 
 
-def _is_stable(cls, member) -> bool:
+def _is_public(cls, member) -> bool:
     owner = cls.__name__.removeprefix("Async")
-    if owner in stable.MEMBERS:
-        return member in stable.MEMBERS[owner]
     return member[0] != "_" and f"{owner}.{member}" not in _INTERNAL
 
 
@@ -58,7 +63,7 @@ def _class(name, cls) -> Iterator[str]:
     for member in _members(cls):
         if member in _PROTOCOLS:
             yield f"{name}.{member}"
-        elif _is_stable(cls, member):
+        elif _is_public(cls, member):
             value = getattr(cls, member, None)
             if inspect.isfunction(value) or inspect.ismethod(value):
                 yield from _function(f"{name}.{member}", value)

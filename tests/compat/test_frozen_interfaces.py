@@ -8,7 +8,7 @@ import pytest
 from statehouse_cluster.network.wire import FrameReader
 
 import statehouse
-from tests.compat import frozen, interfaces, operations, peer_messages, signatures, stable
+from tests.compat import frozen, interfaces, operations, peer_messages, signatures
 
 INCOMPATIBLE_CHANGES = Path(__file__).with_name("incompatible_changes.txt")
 
@@ -29,26 +29,14 @@ def test_interfaces_change_only_by_addition():
     assert {change for change in changes if not change.startswith(members)} == accepted
 
 
-def test_every_listed_name_exists():
-    names = {line.split()[1].rstrip(":").replace("Async", "") for line in signatures.describe()}
-    members = {".".join(name.split(".")[-2:]) for name in names}
-    commands = set(operations.describe())
-    for module, listed in stable.EXPORTS.items():
-        assert {f"{module}.{name}" for name in listed} <= names
-    for owner, listed in stable.MEMBERS.items():
-        assert {f"{owner}.{name}" for name in listed} <= members
-    for group, listed in stable.COMMANDS.items():
-        assert {f"command {group} {name}: command" for name in listed} <= commands
-
-
-def test_a_new_name_or_command_is_provisional(monkeypatch):
+def test_a_new_name_or_command_is_listed(monkeypatch):
     before = {*signatures.describe(), *operations.describe()}
     monkeypatch.setattr(statehouse, "__all__", [*statehouse.__all__, "novelty"])
-    for owner in (statehouse, statehouse.Statehouse):
-        monkeypatch.setattr(owner, "novelty", lambda: None, raising=False)
-    commands = operations.PROGRAMS["statehoused"].commands
+    monkeypatch.setattr(statehouse, "novelty", lambda: None, raising=False)
+    commands = operations.PROGRAMS["statehousectl"].get_command(None, "cursor").commands
     monkeypatch.setitem(commands, "novelty", click.Command("novelty"))
-    assert {*signatures.describe(), *operations.describe()} == before
+    added = {*signatures.describe(), *operations.describe()} - before
+    assert {"python statehouse.novelty", "command statehousectl cursor novelty: command"} <= added
 
 
 @pytest.mark.parametrize("release", frozen.RELEASES)
@@ -121,8 +109,7 @@ def test_a_result_may_gain_members_but_not_lose_them():
     ]
 
 
-def test_a_command_may_only_accept_more(monkeypatch):
-    monkeypatch.setitem(stable.COMMANDS, "it", ["get"])
+def test_a_command_may_only_accept_more():
     key, mode = click.Argument(["key"]), click.Option(["--mode"], type=click.Choice("ab"))
 
     def may_become(*parameters, name="get"):

@@ -135,6 +135,8 @@ def _run_console(
     for session in re.split(r"^\$ ", code, flags=re.MULTILINE)[1:]:
         command, _, expected = session.partition("\n")
         printed = _run_shell(snippet, command, directory, environment)
+        # Pages assume the default namespace, but get their own, which suggested commands name.
+        printed = printed.replace(f" --namespace {environment.get('STATEHOUSE_NAMESPACE')} ", " ")
         if expected.strip() and not checker.check_output(expected.strip(), printed.strip(), flags):
             raise PageFailure(
                 f"{snippet.location}: {command}\nprints:\n{printed}\nnot:\n{expected}"

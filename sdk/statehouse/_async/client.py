@@ -426,7 +426,7 @@ class AsyncStatehouse:
 
     @cached_property
     def tooling(self) -> AsyncTooling:
-        """The provisional calls that Statehouse's own integrations and commands use."""
+        """The calls that Statehouse's own integrations and commands use."""
         return AsyncTooling(self._session, self._scope)
 
     # -- Reads ------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ class AsyncTooling(AsyncGroup):
     """The calls behind Statehouse's own tools, available as `AsyncStatehouse.tooling`.
 
     The integrations, the console and commands such as `forget` use them. An application rarely
-    needs them, and they are provisional.
+    needs them.
     """
 
     @property

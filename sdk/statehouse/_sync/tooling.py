@@ -45,7 +45,7 @@ class Tooling(Group):
     """The calls behind Statehouse's own tools, available as `Statehouse.tooling`.
 
     The integrations, the console and commands such as `forget` use them. An application rarely
-    needs them, and they are provisional.
+    needs them.
     """
 
     @property

@@ -146,7 +146,7 @@ async def forget_many(
     timeout: float | timedelta = 600.0,
     on_progress: Callable[[str], object] | None = None,
 ) -> list[Report | StatehouseError]:
-    """Forget many customers at once, for far less than a `forget` for each would cost. Provisional.
+    """Forget many customers at once, for far less than a `forget` for each would cost.
 
     They share the search for their texts, the scan for the readers of their memories, and the wait
     for the disks. It erases nothing that those calls, made in this order, would spare. The reports
@@ -213,7 +213,7 @@ async def export_customer(
     include_shared: bool = False,
     accept: Mapping[str, int] | None = None,
 ) -> ExportReport:
-    """Write a copy of a customer's conversations and memories, for an access request. Provisional.
+    """Write a copy of a customer's conversations and memories, for an access request.
 
     The copy has the threads that `forget` would erase, and the memories under the customer's id
     that no other user wrote, with their earlier and deleted versions. It never has recorded model

@@ -120,7 +120,7 @@ class ForgetIncompleteError(StatehouseError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportReport(Model):
-    """What a customer's copy has, and what it leaves out. Provisional.
+    """What a customer's copy has, and what it leaves out.
 
     Attributes:
         problems: Why the copy may be incomplete, in words. Empty if nothing is undecided.
@@ -147,7 +147,7 @@ class ExportReport(Model):
 
 
 class ExportIncompleteError(StatehouseError):
-    """`export_customer` wrote its file, but left out what may be the customer's. Provisional.
+    """`export_customer` wrote its file, but left out what may be the customer's.
 
     Attributes:
         report: What is in the file, and what is left to decide. Its `problems` are never empty.

@@ -295,7 +295,7 @@ async def read_requests(
 ) -> list[ModelRequest]:
     """Read the calls that a step made to chat models, if the saver had `record_requests=True`.
 
-    With an `AsyncStatehouse`, await the result. This function is provisional.
+    With an `AsyncStatehouse`, await the result.
 
     Args:
         client: The client.

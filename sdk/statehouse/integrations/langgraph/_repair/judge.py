@@ -68,7 +68,7 @@ class _InvalidReplyError(Exception):
 
 
 class ModelJudge:
-    """A judge for `provenance.trace` that asks a chat model. It is provisional.
+    """A judge for `provenance.trace` that asks a chat model.
 
     Pass it as `judge=`, or pass its method `acall` with an `AsyncStatehouse`. **It sends customers'
     messages and memories to the model's provider.** Its accuracy has not been measured.
