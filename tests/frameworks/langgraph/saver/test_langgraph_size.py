@@ -240,7 +240,6 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
     assert calls == ["ReadMany"] * 5
     assert checkpoints[49:] == [saver.get_tuple(saved.config) for saved in checkpoints[49:]]
     # Treat every checkpoint as large.
-    monkeypatch.setattr(listed_chunks, "_NEW_CHUNKS_MAX", 0)
     monkeypatch.setattr(reader, "PAGE_ROWS_MAX", 1)
     calls.clear()
     listing = saver.list(THREAD)
@@ -268,6 +267,14 @@ def test_a_listing_reads_each_version_of_a_chunk_once(saver, monkeypatch):
     assert logs == [lines[:count] for count in reversed(range(len(lines)))]
     chunks = [version for version in received if "/channel/" in version[0]]
     assert len(chunks) == len(set(chunks)) >= len(lines) - 1
+
+
+def test_a_listing_of_checkpoints_that_share_nothing_is_complete(saver):
+    checkpoint_writer = CheckpointWriter(saver)
+    states = [{f"field{n}": f"{step}/{n}" for n in range(12)} for step in range(30)]
+    for state in states:
+        checkpoint_writer.put(**state)
+    assert [saved.checkpoint["channel_values"] for saved in saver.list(THREAD)] == states[::-1]
 
 
 def test_a_listing_yields_no_chunk_that_was_erased_after_it_read_that(url, namespace, saver):
