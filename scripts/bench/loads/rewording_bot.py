@@ -3,7 +3,7 @@
 A turn reads three entries of the FAQ, the customer's profile and three case notes. It answers, and
 may then write a case note and rewrite the profile. A nightly job rewrites the FAQ from the day's
 notes. LangGraph, the saver, the store and the embeddings are real. The model is a script that
-chooses among hand-written wordings. The bot keeps its own record of what it answered.
+chooses among model-written wordings. The bot keeps its own record of what it answered.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Hand-written wordings of wrong facts and of honest ones, and which of them a text contains.
+"""Model-written wordings of wrong facts and of honest ones, and which of them a text contains.
 
 The bot that rewords writes nothing but these wordings. So looking them up in a text gives an exact
 truth, which owes nothing to the product. facts/wrong.txt describes the file format.
