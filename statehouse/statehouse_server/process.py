@@ -57,6 +57,8 @@ def prepare() -> None:
     # gRPC has no setting for the minimum TLS version. Allowing only a TLS 1.2 cipher that no
     # certificate can use leaves TLS 1.3.
     os.environ.setdefault("GRPC_SSL_CIPHER_SUITES", "PSK-AES256-CBC-SHA")
+    # Importing numpy would start a thread for each core, and the node uses none of them.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 
 def _make_garbage_collection_rare() -> None:

@@ -20,6 +20,7 @@ NAMESPACE = {"namespace": "default"}
 AGENT = NAMESPACE | {"agent_id": "a"}
 AT_EARLY = {"commit_ts": EARLY}
 ADA = [{"name": "user_id", "value": "ada"}]
+NEAREST = {"vector": b"\1\0", "limit": 3}
 REFUSALS = ("REASON_CONFLICT", "REASON_TRIMMED", "REASON_OP_ID_EXPIRED")
 """The errors that the age of a store may cause. Any other means that a scenario is wrong."""
 
@@ -33,6 +34,8 @@ READS_OF_AN_AGENT = {
     "state.ListKeys reversed": {"page": {"reverse": True}, "delimiter": "/"},
     "state.Scan verified": {"verified": {}},
     "state.Scan recent": {"recent": True, "page": {"limit": 3}},
+    "state.Nearest": NEAREST,
+    "state.Nearest early": NEAREST | {"at": AT_EARLY, "conditions": ['["absent","$eq",1]']},
     "state.GetAttributes": {},
     "state.ListAttributeHistory by name": {},
     "state.FindMemories by address": {},

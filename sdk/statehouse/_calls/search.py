@@ -1,6 +1,6 @@
-"""Searches an agent at one commit, with an index that `search_index` keeps up to date.
+"""Searches an agent at one commit, in the node or with an index that `search_index` keeps current.
 
-The hits are then read from the cluster, which checks the caller's permission.
+Either way the hits are read from the cluster, which checks the caller's permission.
 """
 
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, get_args
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._calls import reads, search_index
+from statehouse._calls import reads, search_in_node, search_index
 from statehouse._calls.search_index import SharedIndex, Source, compute
 from statehouse._search import same_model
 from statehouse._search.embedder import Embedder
@@ -100,11 +100,13 @@ def check_embedder(embedder: object) -> None:
 async def search(session: Session, query: Search, at: At | None) -> tuple[list[SearchHit], int]:
     """Return the hits, and the commit_ts that was searched."""
     vector = await _query_vector(session, query)
-    rank = partial(_top_hits, query, vector)
+    rank = partial(_warn_and_rank, query, vector)
     complete = None
     if vector and query.embedder is not None:
         complete = partial(_complete_vectors, session, query.source, query.embedder)
     with _dropping_if_denied(session, query.source):
+        if found := await _try_in_node(session, query, vector, at):
+            return found
         for attempt in range(_ATTEMPTS_MAX):
             ranked, commit_ts = await _use_index(session, query.source, at, rank, complete)
             hits = await _read_hits(session, query.source, ranked, commit_ts)
@@ -138,6 +140,7 @@ def _dropping_if_denied(session: Session, source: Source) -> Iterator[None]:
         yield
     except PermissionDeniedError:
         session.search_cache.withdraw(source.cache_key)
+        search_in_node.forget(session, source)
         raise
 
 
@@ -146,6 +149,19 @@ async def _query_vector(session: Session, query: Search) -> bytes:
     if embedder is None or query.mode == "keyword" or not query.query.strip():
         return b""
     return await embedder._query_vector(query.query, session.is_blocking)
+
+
+async def _try_in_node(
+    session: Session, query: Search, vector: bytes, at: At | None
+) -> tuple[list[SearchHit], int] | None:
+    """Keyword scores and `distinct` depend on all records, so they always need an index."""
+    if query.embedder is None or not vector or query.mode != "semantic" or query.distinct:
+        return None
+    top_hits = partial(_top_hits, query, vector)
+    nearest = search_in_node.Query(
+        query.source, query.schema, query.embedder, vector, query.limit, query.where, top_hits
+    )
+    return await search_in_node.search(session, nearest, at)
 
 
 async def _use_index(
@@ -175,10 +191,14 @@ async def _use_index(
         shared = await search_index.of_the_past(session, source, head, wanted_ts)
 
 
-def _top_hits(query: Search, vector: bytes, index: Index) -> list[SearchHit]:
+def _warn_and_rank(query: Search, vector: bytes, index: Index) -> list[SearchHit]:
     if vector and query.embedder is not None:
         for stored, count in index.skipped_models().items():
             query.embedder._warn_of_skipped(query.agent_id, stored, count)
+    return _top_hits(query, vector, index)
+
+
+def _top_hits(query: Search, vector: bytes, index: Index) -> list[SearchHit]:
     ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "keyword"))
     selected = (SearchHit(*hit) for hit in ranked if query.selects(hit[0]))
     return list(islice(selected, query.limit))

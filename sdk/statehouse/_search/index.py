@@ -101,6 +101,10 @@ class Index:
         """Count the records that lack a usable vector, by their model and dims, or None."""
         return Counter(self._skipped.values())
 
+    def is_skipped(self, key: str) -> bool:
+        """Return whether `skipped_models` counts a record."""
+        return key in self._skipped
+
     def unembedded(self, limit: int) -> list[Unembedded]:
         """Return some of the records that wait for `set_vectors`."""
         return list(islice(self._unembedded.values(), limit))
@@ -213,6 +217,14 @@ class Index:
             self._keys_by_identity[entry.identity].remove(key)
             if not self._keys_by_identity[entry.identity]:
                 del self._keys_by_identity[entry.identity]
+
+
+def estimated_bytes(record_count: int, stored_bytes: int) -> int:
+    """Estimate the size of an index without words, from that of its keys, values and attachments.
+
+    It errs on the high side: the matrix of vectors grows by a quarter at a time.
+    """
+    return record_count * (_ENTRY_BYTES + sys.getsizeof("")) + stored_bytes * 5 // 4
 
 
 def _size_bytes(key: str, value: codec.Encoded) -> int:

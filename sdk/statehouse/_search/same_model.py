@@ -31,6 +31,17 @@ def assumed_names(model: str) -> tuple[str, ...]:
     return model, UNKNOWN_MODEL
 
 
+def accepted_names(embedder: Embedder) -> list[str]:
+    """Return the assumed names, and those that `accepts` has found to be this model's."""
+    verdicts = embedder._is_same_model.copy()  # Another thread may add one.
+    return [*assumed_names(embedder.model), *(name for name in verdicts if verdicts[name])]
+
+
+def has_rejected(embedder: Embedder, name: str) -> bool:
+    """Return whether `accepts` has found a name to be another model's."""
+    return embedder._is_same_model.get(name) is False
+
+
 async def accepts(
     embedder: Embedder, name: str, records: Sequence[StateResult], is_blocking: bool
 ) -> bool:

@@ -1,8 +1,7 @@
 """Attachments, and how vectors are stored in them.
 
-An attachment is opaque to the node, which versions, forks, expires and erases it with its value.
-Those that the SDK writes are MessagePack maps. The field "embedding" holds the model's name, the
-number of dimensions and the vectors; integrations add fields of their own.
+A node versions, forks, expires and erases an attachment with its value. It looks into one only to
+rank its vectors. `_shared/attachments.py` has the format.
 """
 
 from collections.abc import Mapping
@@ -11,15 +10,15 @@ from typing import Any, Final
 
 import msgspec
 
-COMPONENT_BYTES: Final = 2
+from statehouse._shared.attachments import COMPONENT_BYTES as COMPONENT_BYTES
+from statehouse._shared.attachments import EMBEDDING_FIELD, vectors_in
+from statehouse._shared.attachments import fields_of as fields_of
+
 COMPONENT_MAX: Final = 2**15 - 1
 """Each vector is scaled so that its largest component has this magnitude."""
 
 UNKNOWN_MODEL: Final = ""
 """The model of imported vectors. As in their source, a search takes them for its own model's."""
-
-_EMBEDDING: Final = "embedding"
-_decode_fields = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,21 +75,11 @@ class Embedded(Attached):
 def pack(fields: Mapping[str, Any], embedding: Embedding | None = None) -> bytes:
     """Encode an attachment. `embedding` replaces the one in `fields`."""
     if embedding is not None:
-        fields = {**fields, _EMBEDDING: (embedding.model, embedding.dims, embedding.data)}
+        fields = {**fields, EMBEDDING_FIELD: (embedding.model, embedding.dims, embedding.data)}
     return msgspec.msgpack.encode(fields)
-
-
-def fields_of(attachment: bytes) -> dict[str, Any] | None:
-    """Reverse `pack`. None if the attachment has another format."""
-    try:
-        return _decode_fields(attachment) if attachment else {}
-    except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError):
-        return None
 
 
 def embedding_of(attachment: bytes) -> Embedding | None:
     """Return the vectors in an attachment, if it has valid ones."""
-    match (fields_of(attachment) or {}).get(_EMBEDDING):
-        case [str(model), int(dims), bytes(data)] if dims > 0 and data:
-            return None if len(data) % (dims * COMPONENT_BYTES) else Embedding(model, dims, data)
-    return None
+    vectors = vectors_in(attachment)
+    return None if vectors is None else Embedding(*vectors)

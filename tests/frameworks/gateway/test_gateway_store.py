@@ -177,3 +177,20 @@ def test_a_forged_receipt_records_nothing_that_its_user_may_not_read(tmp_path):
         assert not write.linked
         assert conversations.written_by(admin, AGENT, ":b").agent_id == AGENT
         assert not admin.impact("store/secret", ":a").readers
+
+
+def test_a_first_search_asks_for_the_vectors_of_edited_items(client, gateway):
+    index = {"model": "m", "dims": 2, "fields": ["text"]}
+    store = StatehouseStore(client, index=index | {"embed": lambda ts: [[1, len(t)] for t in ts]})
+    for key in ("a", "bb", "ccc"):
+        store.put(("u",), key, {"text": key, "is_short": len(key) < 3})
+    client.put(AGENT, ":edited", {"text": "new", "is_short": True})
+    search = {"op": "search", "namespace_prefix": ["u"], "query": "q"}
+    search["filter"] = json.dumps({"is_short": True})
+
+    vectors = {"documents": [], "queries": [["q", [0, 1]]]}
+    response = gateway.call(BATCH, operations=[search], index=index, vectors=vectors)
+    assert response["missing_vectors"] == {"documents": ["new"], "queries": []}
+    vectors["documents"].append(["new", [0, 1]])
+    response = gateway.call(BATCH, operations=[search], index=index, vectors=vectors)
+    assert [item["key"] for item in response["results"][0]["items"]] == ["edited", "bb", "a"]

@@ -8,6 +8,7 @@ from typing import Any, Final
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._shared.conditions import contains, field_at
 from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,
     FRAMEWORK,
@@ -40,7 +41,6 @@ from statehouse.integrations.langgraph._saver.reader import (
 )
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.tagging import NAME, SORT_KEY_LAG_US_MAX
-from statehouse.integrations.langgraph._store.filters import contains, field_at
 
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
 _FIRST_BATCH_THREADS_MAX: Final = 16

@@ -7,6 +7,7 @@ from typing import Any, Final
 from langgraph.store.base import ensure_embeddings
 
 from statehouse import Embedder, InvalidRequestError, StateResult
+from statehouse._search import hints
 from statehouse._search.refusals import Accepted, Unembedded, embed_accepted
 from statehouse.integrations.langgraph._format.store_layout import is_item, memory_name
 from statehouse.integrations.langgraph._store.items import (
@@ -17,6 +18,9 @@ from statehouse.integrations.langgraph._store.items import (
 from statehouse.models import Embedding
 
 _MODES: Final = ("semantic", "hybrid")
+_EDITED: Final = b'"edited":'
+_UNINDEXED: Final = b'"index":false'
+"""These are how an item's details appear in its attachment."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +101,7 @@ class StoreIndex:
             "embedder": embedder,
             "mode": self.mode,
             "text": self._fields,
-            "embed_missing": _Edits(self._fields),
+            "embed_missing": hints.EmbedMissing(_Edits(self._fields), _EDITED, _UNINDEXED),
         }
 
     async def embed(

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
+from statehouse._search import hints
 from statehouse.integrations.langgraph._format.store_layout import (
     AGENTS,
     agent_of,
@@ -13,7 +14,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
     key_prefix,
 )
 from statehouse.integrations.langgraph._store import reader
-from statehouse.integrations.langgraph._store.filters import compile_filter
+from statehouse.integrations.langgraph._store.filters import compile_filter, conditions_of
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
 
@@ -64,7 +65,8 @@ async def _ranked_in_agent(
         is_candidate = has_names_in_record(agent_id, row.key) or is_in_namespace(row)
         return is_candidate and is_match(StoredItem(agent_id, row).value)
 
-    find = partial(client.search, prefix=key_prefix(namespace), where=may_match)
+    where = hints.Where(may_match, conditions_of(op.filter))
+    find = partial(client.search, prefix=key_prefix(namespace), where=where)
     limit = count
     while True:
         hits = await find(agent_id, op.query or "", limit=limit, **options)

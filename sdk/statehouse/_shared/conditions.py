@@ -1,0 +1,149 @@
+"""Conditions on the fields of a JSON object, which the node and the client must judge alike.
+
+Values compare as in SQLite, and containment as in PostgreSQL.
+"""
+
+import json
+import operator
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+Condition = tuple[str, str, Any]
+"""A field, an operator and its operand."""
+Filter = Callable[[Mapping[str, Any]], bool]
+
+_COMPARISONS: Final = {
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$lt": operator.lt,
+    "$lte": operator.le,
+}
+LIST_OPERATORS: Final = ("$in", "$nin")
+CONTAINS: Final = "$contains"
+OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, "$exists", CONTAINS)
+_MISSING: Final = object()
+_LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+
+_NODE_CONDITIONS_MAX: Final = 16
+_NODE_CONDITION_BYTES_MAX: Final = 16 * 1024
+_NODE_OPERATORS: Final = tuple(name for name in OPERATORS if name != CONTAINS)
+"""Containment takes quadratic time, during which a node would serve nobody else."""
+
+_decode_condition = msgspec.json.Decoder(Condition).decode
+
+
+def encode_for_node(conditions: Iterable[Condition]) -> list[str]:
+    """Encode those of the conditions that a node accepts."""
+    texts = []
+    for condition in conditions:
+        try:
+            text = json.dumps(condition, ensure_ascii=False, separators=(",", ":"))
+            decode_in_node([text])
+        except ValueError:  # As for NaN or a lone surrogate.
+            continue
+        texts.append(text)
+    return texts[:_NODE_CONDITIONS_MAX]
+
+
+def decode_in_node(texts: Sequence[str]) -> list[Condition]:
+    """Reverse `encode_for_node`. Raises a ValueError that quotes none of the texts."""
+    if len(texts) > _NODE_CONDITIONS_MAX:
+        raise ValueError(f"{len(texts)} conditions; give at most {_NODE_CONDITIONS_MAX}")
+    return [_decoded(text.encode()) for text in texts]
+
+
+def _decoded(data: bytes) -> Condition:
+    if len(data) > _NODE_CONDITION_BYTES_MAX:
+        raise ValueError(f"a condition has more than {_NODE_CONDITION_BYTES_MAX} bytes")
+    try:
+        field, name, operand = _decode_condition(data)
+    except (msgspec.MsgspecError, RecursionError):
+        raise ValueError("a condition is no JSON array of field, operator and operand") from None
+    if name not in _NODE_OPERATORS:
+        raise ValueError(f"a condition's operator is none of {', '.join(_NODE_OPERATORS)}")
+    if name in LIST_OPERATORS and not isinstance(operand, list):
+        raise ValueError(f"{name} needs a list")
+    return field, name, operand
+
+
+def compile_conditions(conditions: Iterable[Condition]) -> Filter:
+    """Return a function that tests whether an object meets all these valid conditions."""
+    tests = [_compile_condition(*condition) for condition in conditions]
+    if len(tests) == 1:
+        return tests[0]
+
+    def passes_all(value: Mapping[str, Any]) -> bool:
+        for test in tests:  # noqa: SIM110 - `all` takes twice as long.
+            if not test(value):
+                return False
+        return True
+
+    return passes_all
+
+
+def _compile_condition(field: str, name: str, operand: Any) -> Filter:
+    if name == "$eq" and "." not in field:
+        # The usual condition is tested on every item of a namespace, so it takes the short way.
+        return lambda value: bool(value.get(field) == operand)
+    return partial(_is_match, field, name, operand)
+
+
+def field_at(value: Any, path: str, default: Any = None) -> Any:
+    """Return the field with this name, or else at this dotted path, or else the default."""
+    if path in value:
+        return value[path]
+    for name in path.split("."):
+        value = value.get(name, default) if isinstance(value, dict) else default
+    return value
+
+
+def contains(value: Any, part: Any) -> bool:
+    """Compare like `@>` in PostgreSQL. As in the index, 1 equals 1.0, but neither "1" nor True."""
+    if isinstance(value, dict) and isinstance(part, dict):
+        return all(name in value and contains(value[name], part[name]) for name in part)
+    if isinstance(value, list | tuple) and isinstance(part, list | tuple):
+        return all(any(contains(item, wanted) for item in value) for wanted in part)
+    return isinstance(value, bool) == isinstance(part, bool) and bool(value == part)
+
+
+def _is_match(field: str, name: str, operand: Any, value: Mapping[str, Any]) -> bool:
+    if name == "$exists":
+        return (field_at(value, field, _MISSING) is not _MISSING) == bool(operand)
+    return _evaluate_operator(field_at(value, field), name, operand)
+
+
+def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
+    if name == CONTAINS:
+        return contains(value, operand)
+    if name == "$eq":
+        return bool(value == operand)
+    if name == "$ne":
+        return value is not None and bool(value != operand)
+    if name == "$in":
+        return value in operand
+    if name == "$nin":
+        return value is not None and value not in operand
+    if value is None or operand is None:
+        return False
+    if isinstance(operand, int | float):
+        return bool(_COMPARISONS[name](_as_number(value), operand))
+    return bool(_COMPARISONS[name](_sort_key(value), _sort_key(operand)))
+
+
+def _as_number(value: Any) -> float:
+    """Convert as SQLite's CAST does: text counts as its leading number, or as 0."""
+    if isinstance(value, int | float):
+        return value
+    match = _LEADING_NUMBER.match(value) if isinstance(value, str) else None
+    return float(match[0]) if match else 0
+
+
+def _sort_key(value: Any) -> tuple[bool, Any]:
+    """Numbers sort before text. Lists and objects sort as their JSON text."""
+    if isinstance(value, list | dict):
+        value = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return isinstance(value, str), value

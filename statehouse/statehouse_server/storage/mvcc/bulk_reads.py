@@ -1,0 +1,48 @@
+"""Reads the records of many neighbouring keys.
+
+Stepping an iterator takes less than half the time of a lookup, and leaves the row cache to others.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from statehouse_server.core import codec
+from statehouse_server.core.keys import Table, record_key
+from statehouse_server.core.model import Record
+from statehouse_server.core.pauses import Pause
+from statehouse_server.storage.mvcc.records import Records, VersionRef
+from statehouse_server.storage.table_rows import Rows
+
+_KEYS_PER_ITERATOR: Final = 64
+"""An iterator keeps its files, and so the values that were erased since it was created."""
+
+
+def read_in_bulk(
+    rows: Rows, records: Records, entries: Iterable[tuple[str, VersionRef] | Pause]
+) -> Iterator[Record | Pause]:
+    """Yields the record of each entry of `Records.live`."""
+    batch: list[tuple[str, VersionRef]] = []
+    for entry in entries:
+        if entry is not None:
+            batch.append(entry)
+        # An entry of a past state may come with its row, which is too large to hold on to.
+        has_row = entry is not None and entry[1][2] is not None
+        if has_row or len(batch) == _KEYS_PER_ITERATOR:
+            yield from _read(rows, records, batch)
+            batch = []
+        else:
+            yield None
+    yield from _read(rows, records, batch)
+
+
+def _read(rows: Rows, records: Records, batch: list[tuple[str, VersionRef]]) -> Iterator[Record]:
+    unread = [ref for _, ref in batch if ref[2] is None]
+    row_keys = [record_key(prefix, latest[1], latest[0]) for prefix, latest, _ in unread]
+    found = rows.get_many(Table.RECORDS, row_keys)
+    for key, (prefix, latest, row) in batch:
+        if row is None:
+            row = next(found)
+            # `record` reads a row that was erased or trimmed again, and knows what that means.
+            if row is not None and codec.decode_record_header(row)[0] != latest[2]:
+                row = None
+        yield records.record(key, (prefix, latest, row))

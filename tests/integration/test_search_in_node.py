@@ -1,0 +1,209 @@
+"""A semantic search that the node ranks, and when the client builds an index instead."""
+
+import asyncio
+from random import Random
+
+import numpy as np
+import pytest
+from statehouse._calls import reads, search_index
+from statehouse._session.session import Session
+from statehouse.errors import PermissionDeniedError, ProtocolError
+from statehouse.models import Grant
+from statehouse_proto.v2 import state_pb2
+
+from statehouse import AsyncStatehouse, Embedder, Statehouse
+from tests.helpers.secure_cluster import SecureCluster
+
+COUNT, DIMS = 400, 8
+TEXTS = {f"k{number}": f"text {number}" for number in range(COUNT)}
+
+
+def embed(texts):
+    randoms = map(Random, texts)
+    return [[random.uniform(-1, 1) for _ in range(DIMS)] for random in randoms]
+
+
+EMBEDDER = Embedder(embed, model="test", dims=DIMS)
+SEMANTIC = {"embedder": EMBEDDER, "mode": "semantic"}
+
+
+def best(texts, limit=10):
+    """The keys that numpy finds with the model's own floats."""
+    matrix = np.array(embed(texts.values()))
+    scores = matrix @ embed(["query"])[0] / np.linalg.norm(matrix, axis=1)
+    return [list(texts)[row] for row in np.argsort(-scores)[:limit]]
+
+
+def fill(client, agent_id, texts=TEXTS, embedder=EMBEDDER):
+    with client.begin_transaction() as tx:
+        for key, value in zip(texts, embedder.embed_many(texts.values()), strict=True):
+            tx.put(agent_id, key, value)
+    return tx.commit_ts
+
+
+def found(client, agent_id, **options):
+    return [hit.key for hit in client.search(agent_id, "query", **SEMANTIC | options)]
+
+
+def own_text(record):
+    return [record.value]
+
+
+@pytest.fixture
+def client(cluster, agent_id):
+    with cluster.client() as client:
+        fill(client, agent_id)
+        yield client
+
+
+@pytest.fixture
+def builds(monkeypatch):
+    """The commits for which an index was built from a scan."""
+    commits, create = [], search_index.SharedIndex
+
+    def counting(index, since, through, head):
+        commits.append(through)
+        return create(index, since, through, head)
+
+    monkeypatch.setattr(search_index, "SharedIndex", counting)
+    return commits
+
+
+@pytest.fixture
+def read_keys(monkeypatch):
+    keys, read = [], reads.stored_records
+
+    def counting(session, request):
+        keys.extend(request.keys)
+        return read(session, request)
+
+    monkeypatch.setattr(reads, "stored_records", counting)
+    return keys
+
+
+def test_the_first_searches_read_only_their_hits(client, agent_id, builds, read_keys):
+    results = [client.search(agent_id, "query", **SEMANTIC) for _ in range(3)]
+    assert (builds, read_keys) == ([], best(TEXTS) * 3)
+
+    results += [client.search(agent_id, "query", **SEMANTIC) for _ in range(2)]
+    assert len(builds) == 1
+    assert all(hits == results[0] for hits in results)
+    assert results[0][0].record.embedding == EMBEDDER.embed(results[0][0].value).embedding
+
+
+@pytest.mark.parametrize("limit", [0, 1, 300, 1024, 1025])
+def test_any_limit(client, agent_id, limit):
+    assert set(found(client, agent_id, limit=limit)) == set(best(TEXTS, limit))
+
+
+@pytest.mark.parametrize("capacity", [0, 100_000])
+def test_an_index_that_would_not_fit_is_never_built(client, agent_id, builds, capacity):
+    with Statehouse(client._config.endpoints[0], search_cache_bytes=capacity) as small:
+        assert [found(small, agent_id) for _ in range(6)] == [best(TEXTS)] * 6
+    assert builds == []
+
+
+def test_an_index_that_outgrows_the_cache_is_given_up(client, agent_id, builds):
+    more = {f"more{number}": f"more {number}" for number in range(1000)}
+    with Statehouse(client._config.endpoints[0], search_cache_bytes=400_000) as small:
+        assert [found(small, agent_id) for _ in range(4)] == [best(TEXTS)] * 4
+        fill(client, agent_id, more)
+        assert [found(small, agent_id) for _ in range(6)] == [best(TEXTS | more)] * 6
+    assert len(builds) == 1
+
+
+def test_the_node_ranks_a_state_before_the_index(client, agent_id, builds):
+    before = client.head().commit_ts
+    fill(client, agent_id, {"new": "query"})
+    assert [found(client, agent_id)[0] for _ in range(4)] == ["new"] * 4
+    assert found(client, agent_id, at=before) == best(TEXTS)
+    assert len(builds) == 1
+
+
+def test_a_function_that_rejects_all_candidates_gets_an_index(client, agent_id, builds):
+    ranking = best(TEXTS, COUNT)
+    assert found(client, agent_id, where=lambda r: r.key in ranking[100:]) == ranking[100:110]
+    assert builds == []
+    assert found(client, agent_id, where=lambda r: r.key == ranking[-1]) == ranking[-1:]
+
+
+def test_a_missing_vector_does_not_displace_a_better_unread_record(client, agent_id, builds):
+    bare = {f"bare{number}": f"bare {number}" for number in range(20)}
+    for key, text in bare.items():
+        client.put(agent_id, key, text)
+    rejected = best(TEXTS)
+    options = {"embed_missing": own_text, "where": lambda record: record.key not in rejected}
+
+    expected = [key for key in best(TEXTS | bare, 30) if key not in rejected][:10]
+    assert (found(client, agent_id, **options), builds) == (expected, [])
+
+
+def test_more_missing_vectors_than_the_node_lists_are_all_embedded(client, agent_id):
+    with client.begin_transaction() as tx:
+        for number in range(300):
+            tx.put(agent_id, f"bare{number:03}", "query" if number == 299 else "other")
+    assert found(client, agent_id, embed_missing=own_text, limit=1) == ["bare299"]
+
+
+def test_the_same_model_under_another_name_needs_no_index(client, agent_id, builds, caplog):
+    renamed = Embedder(embed, model="renamed", dims=DIMS)
+    assert (found(client, agent_id, embedder=renamed), builds) == (best(TEXTS), [])
+    assert "cannot find" not in caplog.text
+
+
+def test_another_models_records_are_counted_in_the_warning(client, agent_id, builds, caplog):
+    other = Embedder(lambda texts: [row[::-1] for row in embed(texts)], model="other", dims=DIMS)
+    fill(client, agent_id, {"own": "text"}, other)
+    assert (found(client, agent_id, embedder=other), builds) == (["own"], [])
+    assert f"cannot find {COUNT} record(s)" in caplog.text
+
+
+def test_a_hit_that_is_erased_after_the_ranking_is_replaced(cluster, client, agent_id, monkeypatch):
+    first, *others = best(TEXTS, 11)
+    read = reads.stored_records
+
+    def erase_and_read(session, request):
+        monkeypatch.undo()
+        with cluster.client() as eraser:
+            eraser.erase(agent_id, key=first)
+        return read(session, request)
+
+    monkeypatch.setattr(reads, "stored_records", erase_and_read)
+    assert found(client, agent_id) == others
+
+
+def test_a_node_that_cannot_rank_is_searched_with_an_index(client, agent_id, builds, monkeypatch):
+    collect = Session.collect
+
+    async def without_nearest(session, request, *arguments, **options):
+        if isinstance(request, state_pb2.NearestRequest):
+            raise ProtocolError("it does not know this call")
+        return await collect(session, request, *arguments, **options)
+
+    monkeypatch.setattr(Session, "collect", without_nearest)
+    assert (found(client, agent_id), len(builds)) == (best(TEXTS), 1)
+
+
+def test_the_asyncio_client_with_verified_reads_from_followers(client, agent_id, builds):
+    async def search():
+        url = ",".join(client._config.endpoints)
+        async with AsyncStatehouse(url, follower_reads=True) as other:
+            await other.put(agent_id, "k0", EMBEDDER.embed(TEXTS["k0"]))
+            return await other.search(agent_id, "query", verified=True, **SEMANTIC)
+
+    assert ([hit.key for hit in asyncio.run(search())], builds) == (best(TEXTS), [])
+
+
+def test_a_limited_user_learns_nothing_that_a_scan_would_not_show(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        cluster.create_user("bob", Grant.on("default/own", "read"))
+        for agent_id in ("own", "secret"):
+            fill(admin, agent_id)
+        with cluster.client("bob") as bob:
+            assert found(bob, "own") == best(TEXTS)
+            for agent_id in ("secret", "absent"):
+                with pytest.raises(PermissionDeniedError) as of_scan:
+                    bob.scan_prefix(agent_id, "")
+                with pytest.raises(PermissionDeniedError) as of_search:
+                    found(bob, agent_id, limit=0)
+                assert str(of_search.value) == str(of_scan.value)
