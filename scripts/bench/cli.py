@@ -53,6 +53,8 @@ SECTIONS: Final = {
     "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
     "age": "what grows with a deployment's age and size, beside PostgreSQL with pgvector",
     "deep_agent": "loads of a deep agent's long thread; `age` runs it too",
+    "first_search": "a new worker's semantic search of 20,000 chunks, beside pgvector",
+    "search_neighbours": "the commits of a bystander beside eight searches of 200,000 chunks",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
@@ -77,6 +79,8 @@ OPTIONAL: Final = (
     "release",
     "age",
     "deep_agent",
+    "first_search",
+    "search_neighbours",
 )
 COMPANIONS: Final = {"saturation": "follower_reads", "age": "deep_agent"}
 """The section that another one runs too. It can also be measured and saved alone."""
@@ -122,7 +126,12 @@ def _parser() -> argparse.ArgumentParser:
         help="memories, scan: keep the built stores here, and reuse them",
     )
     option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
-    option("--release", type=_commit, metavar="COMMIT", help="age, deep_agent: measure it too")
+    option(
+        "--release",
+        type=_commit,
+        metavar="COMMIT",
+        help="age, deep_agent, first_search: measure it too",
+    )
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
     option("--show", action="store_true", help="only print the saved results, with every row")

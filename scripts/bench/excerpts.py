@@ -18,6 +18,8 @@ FIGURES: Final = {
     "large_histories": ".*",
     "importing": ".*",
     "age": ".*",
+    "first_search": ".*",
+    "search_neighbours": ".*",
     "purge": ".*",
     "release": ".*",
     "forget": ".*, (node CPU|bytes written): .*",

@@ -239,6 +239,18 @@ class Application:
         source = f"file{random.randrange(10)}"
         _expect(len(self._store.search(_CHUNKS, filter={"source": source}, limit=100)), 10)
 
+    async def add_chunks(self, start: int, end: int) -> None:
+        if not self._is_ours:
+            self._store.conn.execute("DROP INDEX IF EXISTS store_vectors_embedding_idx")
+        values = ({"text": _text(900), "source": f"file{n % 50}"} for n in range(start, end))
+        self._put([PutOp(_CHUNKS, f"c{n}", value) for n, value in enumerate(values, start)])
+
+    async def search_chunks(self) -> None:
+        _expect(len(self._store.search(_CHUNKS, query="my order")), 10)
+
+    async def search_chunks_of_a_file(self) -> None:
+        _expect(len(self._store.search(_CHUNKS, query="my order", filter={"source": "file7"})), 10)
+
     async def add_users(self, start: int, end: int) -> None:
         namespaces = [(f"user-{number}", "memories") for number in range(start, end)]
         self._put([PutOp(namespace, "m", {"text": _text(200)}, False) for namespace in namespaces])

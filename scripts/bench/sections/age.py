@@ -38,6 +38,8 @@ ERASURES_PER_DAY: Final = 80
 """20 customers, each with three threads and a memory."""
 MINUTES_PER_DAY: Final = 24 * 60
 CUSTOMERS_PER_CALL: Final = 300
+WARM_UP_CALLS: Final = 3
+"""After the first. A client builds its index at its fourth semantic search."""
 IDLE_PROBE_S: Final = 0.3
 IDLE_CPU_S: Final = 0.01
 IDLE_PROBES_MAX: Final = 100
@@ -62,7 +64,7 @@ class Dimension(NamedTuple):
     calls: Mapping[str, str]
     """The name of each row, by the method that it measures."""
     is_repeated: bool = False
-    """Whether each call also has a row for the same worker's second call."""
+    """Whether each call also has a row for a worker that has made it often."""
     repeated_target: Target | None = None
 
 
@@ -206,6 +208,8 @@ def sample_cold(
     system.load.call("connect", namespace)
     sample = _sample(system, method)
     if repeat:
+        for _ in range(WARM_UP_CALLS):
+            system.load.call(method)
         sample["repeated ms"] = _sample(system, method)["ms"]
     return sample
 
