@@ -4,10 +4,11 @@ import json
 import shutil
 from dataclasses import replace
 
+import grpc
 import pytest
 from statehouse.cli.main import run
 from statehouse.models import Grant, Metadata
-from statehouse_proto.services import STATE_SERVICE
+from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE
 
 from statehouse import Statehouse, check_events
 from tests.helpers.markers import random_letters
@@ -78,6 +79,20 @@ def test_a_note_leaves_every_reader_and_the_disk(secure, admin, ctl):
         assert "(note erased)" in ctl(*command.split())
     assert check_events(admin.replay(everything=True, with_proof=True), complete=True).ok
     ctl("verify")
+
+
+def test_a_repeated_create_leaves_no_note_behind(secure, admin):
+    words = random_letters()
+    created = [admin.create("eve", "order/1", 80, reason=words) for _ in range(2)]
+    assert created == [True, False]
+    admin.erase("eve", everything=True)
+    assert texts_in_files(secure.directory, {words}) == set()
+    assert check_events(admin.replay(everything=True, with_proof=True), complete=True).ok
+
+
+def test_a_purge_cannot_be_requested_without_a_login(secure):
+    error = secure.call_once(secure.nodes[0], CLUSTER_SERVICE, "Status", purge_through=1)
+    assert error.code() == grpc.StatusCode.UNAUTHENTICATED
 
 
 def test_a_fork_with_only_a_note_of_its_own_is_erased_with_its_parent(admin):

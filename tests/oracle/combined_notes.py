@@ -47,7 +47,9 @@ class Notes:
             subject = f"the note of commit {event.commit_ts}"
             require(metadata.erased or not certain, f"{subject} is not erased")
             require(permitted or not metadata.erased, f"{subject} is erased")
-            check(subject, metadata.reason, "" if metadata.erased else text)
+            # Without operations, all its creates were skipped.
+            is_stored = bool(event.operations) and not metadata.erased
+            check(subject, metadata.reason, text if is_stored else "")
             erased_texts |= {text} if metadata.erased else set()
         return erased_texts
 

@@ -17,6 +17,7 @@ from statehouse_server.core.codec import SALT_BYTES
 from statehouse_server.core.feature_levels import NOTES_LEVEL
 from statehouse_server.core.keys import Table, terminated, u64
 from statehouse_server.core.model import (
+    ActionRow,
     ErasedMetadata,
     EventBody,
     EventOperationRow,
@@ -48,6 +49,16 @@ def can_be_erased(operations: Sequence[Operation | EventOperationRow]) -> bool:
         if operation.agent_id[:1] != system_records.PREFIX:
             return operation.key != system_records.ERASED
     return False
+
+
+def is_dropped(
+    level: int, operations: Sequence[Operation | EventOperationRow], actions: Sequence[ActionRow]
+) -> bool:
+    """Whether a commit stores no note, because all its operations were skipped creates.
+
+    That note is about values that the commit did not write, so no erasure would ever reach it.
+    """
+    return level >= NOTES_LEVEL and bool(actions) and not operations
 
 
 def split(metadata: Metadata) -> tuple[Metadata, bytes]:

@@ -177,6 +177,30 @@ def test_a_retry_is_recognized_with_and_without_its_note(history):
     assert (repeated, changed.reason) == (first, Reason.OP_ID_REUSED)
 
 
+@pytest.mark.parametrize("level", [NOTES_LEVEL - 1, NOTES_LEVEL])
+def test_a_commit_of_only_skipped_creates_stores_no_note(history, level, monkeypatch):
+    def attempt(client, *operations):
+        transaction = writing.transaction(*operations, client=client, sequence=1, metadata=NOTE)
+        return writing.submission(transaction)
+
+    create = writing.create("k")
+    attempts = attempt(2, create), attempt(3, create), attempt(3, create)
+    with monkeypatch.context() as patches:
+        patches.setattr(writing, "FEATURE_LEVEL", level)
+        created, skipped, repeated = history.store.commit(*attempts)
+    assert repeated == skipped
+    (partly_skipped,) = history.store.commit(attempt(4, create, write("l")))
+    assert history.metadata(created.commit_ts) == history.metadata(partly_skipped.commit_ts) == NOTE
+
+    history.erase()
+    is_old = level < NOTES_LEVEL
+    without_note = Metadata("", "", "run-1", "call-1")
+    assert history.metadata(skipped.commit_ts) == (NOTE if is_old else without_note)
+    assert history.has_stored(b"she moved") == is_old
+    assert history.store.commit(attempt(3, create)) == [skipped]
+    assert history.fault() == (0, "")
+
+
 def test_retention_deletes_a_note_with_its_event(history):
     history.commit(system_operation(Rule("a", versions=1)))
     trimmed = history.noted(write("k"))

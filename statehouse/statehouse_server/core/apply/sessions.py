@@ -343,6 +343,8 @@ def original_result(
 
 
 def _has_metadata(event: EventBody, metadata: Metadata, commits: Commits) -> bool:
+    if notes.is_dropped(event.level, event.operations, event.actions):
+        return event.metadata == notes.split(metadata)[0]
     if not event.note_digest:
         return event.metadata == metadata
     return notes.is_same(event, commits.note_row(event.commit_ts), metadata)
