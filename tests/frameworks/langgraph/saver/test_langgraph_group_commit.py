@@ -52,6 +52,13 @@ def node_replying(text):
     return node
 
 
+async def test_a_reason_has_no_text_from_the_metadata(client, saver):
+    """The saver's reasons outlast an erasure."""
+    config = THREAD | {"metadata": {"source": "mail from Ada", "step": "her refund"}}
+    await saver.aput(config, create_checkpoint(empty_checkpoint(), None, 0), {}, {})
+    assert reasons(client) == ["checkpoint"]
+
+
 async def test_a_step_is_one_commit_with_the_same_history(client, saver):
     graph = StateGraph(MessagesState).add_edge(START, "plan")
     graph.add_sequence([("plan", node_replying("plan")), ("answer", node_replying("answer"))])

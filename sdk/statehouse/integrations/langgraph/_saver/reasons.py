@@ -17,6 +17,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 
 _REASON_CHARS_MAX: Final = 300
+_SOURCES: Final = ("input", "loop", "update", "fork")
 
 
 def of_checkpoint(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) -> str:
@@ -28,7 +29,11 @@ def of_checkpoint(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) ->
         # A model may have chosen the target, so it is named only if it is known to be a node.
         node = getattr(send, "node", None)
         nodes.append(str(node) if node in checkpoint.get("versions_seen", ()) else "Send")
-    reason = f"{metadata.get('source', '')} step {metadata.get('step', '')}"
+    # Whoever calls `put` chooses the metadata, and a run's config fills the gaps in it.
+    source, step = metadata.get("source"), metadata.get("step")
+    reason = source if isinstance(source, str) and source in _SOURCES else "checkpoint"
+    if isinstance(step, int):
+        reason += f" step {step}"
     if nodes:
         reason += f", next: {', '.join(dict.fromkeys(nodes))}"
     return reason[:_REASON_CHARS_MAX]
