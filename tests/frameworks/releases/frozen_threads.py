@@ -1,15 +1,18 @@
 """Writes each integration's data for tests/compat/freeze.py, in a namespace named after it."""
 
 import asyncio
+import operator
 import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Annotated, TypedDict
 from unittest.mock import AsyncMock, patch
 
 from google.adk.memory.memory_entry import MemoryEntry
 from google.genai import types
 from langchain_core.messages import HumanMessage
+from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
@@ -87,6 +90,23 @@ def write_copied_thread(client):
     # Savers up to 0.11.0 set such a label, which no longer keeps anything.
     client.labels.set("original", "langgraph/latest/")
     data.chat(saver, "original", 1)
+
+
+def filing_graph(client, *, has_files):
+    """Two releases of one graph, of which only one has the `DeltaChannel`."""
+    fields = {"log": Annotated[list, operator.add]}
+    if has_files:
+        fields["files"] = Annotated[list, DeltaChannel(lambda files, writes: sum(writes, files))]
+    graph = StateGraph(TypedDict("State", fields)).add_node("bot", lambda _: {})
+    return graph.add_edge(START, "bot").compile(StatehouseSaver(client))
+
+
+def write_runs(client):
+    """The last checkpoint of `filing` inherits a channel, and `context` has a context's user."""
+    filing_graph(client, has_files=True).invoke({"files": ["plan.md"]}, data.config("filing"))
+    filing_graph(client, has_files=False).invoke({"log": ["no files"]}, data.config("filing"))
+    graph = data.chat_graph(StatehouseSaver(client))
+    graph.invoke({"messages": ["hello"]}, data.config("context"), context={"user_id": "cy"})
 
 
 def write_langgraph(client):
@@ -194,6 +214,7 @@ def write(url, now):
     for namespace, writer in (
         ("chat", write_chat),
         ("langgraph", write_langgraph),
+        ("runs", write_runs),
         ("requests", write_requests),
         ("deepagents", write_deep_agent),
         ("retained", write_retained),  # features.py gives this namespace a retention rule.
