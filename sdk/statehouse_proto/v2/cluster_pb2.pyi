@@ -870,6 +870,7 @@ class StateCopy(_message.Message):
     STORE_FORMAT_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    MAY_HOLD_ERASED_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     node_name: _builtins.str
     node_uuid: _builtins.str
@@ -879,6 +880,8 @@ class StateCopy(_message.Message):
     store_format: _builtins.int
     level: _builtins.int
     """The feature level of the state."""
+    may_hold_erased: _builtins.bool
+    """The node could not purge first, so the files may hold values that were erased before the call."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateFile]: ...
     def __init__(
@@ -893,10 +896,11 @@ class StateCopy(_message.Message):
         store_format: _builtins.int = ...,
         files: _abc.Iterable[Global___StateFile] | None = ...,
         level: _builtins.int = ...,
+        may_hold_erased: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "files", b"files", "level", b"level", "node_name", b"node_name", "node_uuid", b"node_uuid", "store_format", b"store_format"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "files", b"files", "level", b"level", "may_hold_erased", b"may_hold_erased", "node_name", b"node_name", "node_uuid", b"node_uuid", "store_format", b"store_format"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

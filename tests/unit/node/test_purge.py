@@ -235,6 +235,27 @@ async def test_what_is_trimmed_during_a_purge_gets_the_next_one(site):
 
 
 @on_site
+async def test_a_backup_says_if_its_node_could_not_purge_first(site, monkeypatch):
+    async def may_hold_erased():
+        messages = await site.server.call("cluster", "CopyState")
+        (copy,) = [message.copy for message in messages if message.HasField("copy")]
+        return copy.may_hold_erased
+
+    def compact_erased(_after):
+        raise CompactionError("a database file is corrupt")
+
+    async with serving(site.directory) as site.server:
+        site.store = site.server.node._store
+        await site.commit(operation("a", "k", "0"))
+        with monkeypatch.context() as patch:
+            patch.setattr(site.store, "compact_erased", compact_erased)
+            erasure = {"system_change": {"erasure": {"key": "k"}}}
+            await site.commit(operation("a", "", None) | erasure)
+            assert await may_hold_erased()
+        assert not await may_hold_erased()
+
+
+@on_site
 async def test_a_purge_waits_for_a_backup_and_leaves_the_reserve_free(site, monkeypatch):
     async with site.running():
         marker = await site.trim_a_marker()

@@ -55,7 +55,7 @@ class Member:
         async def prepare():
             purging = asyncio.create_task(self.worker.clear_disk())
             async with asyncio.timeout(60):
-                async for _ in self.worker.compact_pending():
+                async for _ in self.worker.compact_pending(self.log.store.head.commit_ts):
                     pass
             purging.cancel()
 
