@@ -158,7 +158,7 @@ def test_a_saver_that_may_not_store_its_answer_tools_warns_once(secure, caplog):
     ):
         graph = builder.compile(checkpointer=StatehouseSaver(bot, answer_tools=["send_email"]))
         graph.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": "t-1"}})
-        assert caplog.text.count("statehousectl threads --answer-tools 'send_email'") == 1
+        assert caplog.text.count(" --namespace mail threads --answer-tools send_email") == 1
         assert denied(conversations.set_answer_tools, bot, []).endswith(".statehouse/settings")
 
         conversations.set_answer_tools(admin, ["send_email"])

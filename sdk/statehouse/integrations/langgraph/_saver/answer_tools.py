@@ -33,12 +33,12 @@ class AnswerToolsWriter:
         try:
             await add_answer_tools(client, self._names)
         except PermissionDeniedError:
+            options = ["--answer-tools", ",".join(sorted(self._names))]
             _logger.warning(
                 "answer_tools could not be stored, so traces may not use them. Give this user read"
-                " and write on the agent %s, or have an operator run: statehousectl threads"
-                " --answer-tools '%s'",
+                " and write on the agent %s, or have an operator run: %s",
                 SETTINGS_AGENT,
-                ",".join(sorted(self._names)),
+                client.tooling.target.command("threads", options=options),
             )
         except StatehouseError as error:
             _logger.info("answer_tools will be stored with the next checkpoint: %s", error)
