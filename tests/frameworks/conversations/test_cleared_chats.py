@@ -71,6 +71,26 @@ def test_a_shortened_chat_shows_in_full_until_it_is_cleared(statehouse, update):
     assert history_of(statehouse, "t") == ""
 
 
+def test_a_cursor_outlasts_new_turns_but_not_a_clearing(statehouse):
+    def page(before):
+        return conversations.chat_history(statehouse, "t", limit=2, before=before)
+
+    graph = bot(statehouse)
+    ask(graph, "x")
+    graph.update_state(THREAD, {"messages": [ALL]})
+    ask(graph, *"abcdefghij")
+    cursors = [page(None).earlier]
+    while earlier := page(cursors[-1]).earlier:
+        cursors.append(earlier)
+
+    ask(graph, "k")
+    assert [page(cursor).messages[0].text for cursor in cursors] == list("ihgfedcba")
+
+    graph.update_state(THREAD, {"messages": [ALL]})
+    ask(graph, *"lmnopqr")
+    assert {(found.messages, found.earlier) for found in map(page, cursors)} == {((), None)}
+
+
 def test_removing_the_last_turn_clears_nothing(statehouse):
     graph = bot(statehouse)
     removals = [RemoveMessage(message.id) for message in ask(graph, "a", "b")[2:]]

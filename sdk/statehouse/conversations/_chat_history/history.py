@@ -8,8 +8,8 @@ A page has a number of messages, but a decoder reads a number of steps. So we re
 backwards until they have enough messages. A cursor names the batch to begin with, and the message
 within it that the previous page began with.
 
-A cursor names no commit, and each page is read from the current state. A cursor comes back from a
-browser, and a commit could lead to a deleted thread of another user that had the same id.
+Each page is read from the current state, and never at a cursor's commit. A cursor comes back from a
+browser, and that commit could lead to a deleted thread of another user that had the same id.
 """
 
 from __future__ import annotations
@@ -35,7 +35,12 @@ from statehouse.conversations.model import (
     HistoryMessage,
     Step,
 )
-from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.errors import (
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    TrimmedError,
+)
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
@@ -67,7 +72,8 @@ async def chat_history(
         client: The client.
         agent_id: The thread's agent. For LangGraph, that is its `thread_id`.
         limit: The most messages to return. Each gap counts too.
-        before: The `earlier` of a page, to read the one before it.
+        before: The `earlier` of a page, to read the one before it. That is empty if the chat has
+            been cleared since.
         include: What to add, although the user may not have seen it: `interrupt` for the questions
             and replies of interrupts, `intermediate` for the assistant's other messages,
             `abandoned` for the turns that an edit, a regeneration or a concurrent run has left
@@ -89,6 +95,8 @@ async def chat_history(
     latest: Any = await client.as_of(None, agent_id)
     source = Source(client=client, agent_id=agent_id, commit_ts=latest.commit_ts)
     decoder = await _decoder_of(source)
+    if cursor is not None and await _is_cleared_after(source, decoder, cursor):
+        return _page_of([], earlier=None)
     rules = EntryRules(answer_tools=await _answer_tools(client, decoder), include=extras)
 
     steps: list[Step] = []
@@ -123,6 +131,7 @@ async def chat_history(
             batch=batches_by_step[first.turn.steps[-1].id],
             position=first.position,
             commit_ts=first.commit_ts,
+            read_at=source.commit_ts,
         ).encode()
     return _page_of(entries, earlier)
 
@@ -144,6 +153,34 @@ async def _decoder_of(source: Source) -> Decoder:
     if decoder is None:
         raise NotFoundError(f"there is no thread, session or chat {source.agent_id!r}")
     return decoder
+
+
+async def _is_cleared_after(source: Source, decoder: Decoder, cursor: _Cursor) -> bool:
+    """Look for a clearing among the steps since a cursor's page, which its own batches precede."""
+    if cursor.batch is None or not await _may_have_changed(source, since=cursor.read_at):
+        return False
+    batch = None
+    while True:
+        page = await decoder.read_history(
+            source, _BATCH_STEPS_MIN, batch, with_abandoned=False, with_subgraphs=False
+        )
+        if any(step.clears_chat and step.commit_ts > cursor.commit_ts for step in page.steps):
+            return True
+        if page.earlier is None or any(step.commit_ts <= cursor.read_at for step in page.steps):
+            return False
+        batch = page.earlier
+
+
+async def _may_have_changed(source: Source, since: int) -> bool:
+    if since >= source.commit_ts:
+        return False
+    events = source.client.replay(
+        source.agent_id, since + 1, source.commit_ts, limit=1, preview_bytes=0
+    )
+    try:
+        return bool([event async for event in events])
+    except TrimmedError:
+        return True
 
 
 async def _answer_tools(client: AsyncStatehouse, decoder: Decoder) -> frozenset[str] | None:
@@ -179,14 +216,16 @@ class _Cursor:
             the latest batch.
         position: The `position` of the first entry.
         commit_ts: Its `commit_ts`.
+        read_at: The commit_ts at which the page was read. Nothing had cleared it by then.
     """
 
     batch: str | None
     position: str
     commit_ts: int
+    read_at: int
 
     def encode(self) -> str:
-        text = json.dumps([self.batch, self.position, self.commit_ts])
+        text = json.dumps([self.batch, self.position, self.commit_ts, self.read_at])
         return urlsafe_b64encode(text.encode()).decode()
 
     @classmethod
@@ -195,10 +234,12 @@ class _Cursor:
             fields = json.loads(urlsafe_b64decode(text))
         except (TypeError, ValueError, RecursionError):
             fields = None
+        if isinstance(fields, list) and len(fields) == 3:  # 0.15.0 had no `read_at`.
+            fields.append(fields[-1])
         match fields:
-            case [None | str() as batch, str(position), int(commit_ts)]:
-                if batch is None or batch.isprintable():
-                    return cls(batch=batch, position=position, commit_ts=commit_ts)
+            case [None | str() as batch, str(position), int(commit_ts), int(read_at)]:
+                if read_at >= 0 and (batch is None or batch.isprintable()):
+                    return cls(batch, position, commit_ts, read_at)
         raise InvalidRequestError("the cursor is malformed; pass a page's `earlier`, or None")
 
     def entries_before(self, entries: list[HistoryEntry]) -> list[HistoryEntry]:
