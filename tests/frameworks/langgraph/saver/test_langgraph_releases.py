@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.ephemeral_value import EphemeralValue
+from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
@@ -186,6 +187,34 @@ def test_an_update_that_first_writes_a_channel_passes_it_on(client):
     assert "files" in listed_in_latest(client) or "files" in saver.get(THREAD)["channel_values"]
     saver.prune(["t"])
     assert files_of(saver) == [1]
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False], ids=["after a snapshot", "first write"])
+async def test_an_import_passes_on_a_channel_that_an_update_left_unlisted(
+    client, url, tmp_path, monkeypatch, has_snapshot
+):
+    def store(saver, source, changed, **values):
+        parent = saver.get_tuple(THREAD)
+        versions = parent.checkpoint["channel_versions"]
+        changed = {name: saver.get_next_version(versions.get(name), None) for name in changed}
+        fields = {"v": 4, "channel_versions": versions | changed, "channel_values": values}
+        return saver.put(
+            parent.config, empty_checkpoint() | fields, {"source": source, "step": 9}, changed
+        )
+
+    with sqlite_saver(tmp_path / "old.sqlite") as source:
+        take_turns(release(source), [0], ["log"])
+        if has_snapshot:
+            store(source, "loop", ["files"], log=[0], files=[0])
+        # As before LangGraph 1.2.13. The update also empties `hint`, without a write.
+        source.put_writes(source.get_tuple(THREAD).config, [("files", [1])], str(uuid4()))
+        store(source, "update", ["files", "hint"], log=[0])
+        take_turns(release(source), [2], ["log"])
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
+    result = await transfer(cli.main, tmp_path / "old.sqlite", url)
+    assert result.exit_code == 0, result.output
+    assert listed_in_latest(client) == {"files"}
+    assert await asyncio.to_thread(files_of, StatehouseSaver(client)) == [0] * has_snapshot + [1]
 
 
 def test_a_warm_step_reads_nothing_to_pass_a_channel_on(client, monkeypatch):

@@ -101,6 +101,21 @@ def needs_ancestors(new: Checkpoint, parent: GraphState) -> bool:
     return not unlisted.isdisjoint(new.changed)
 
 
+async def written_by_update(
+    client: AsyncStatehouse, graph: GraphKeys, new: Checkpoint, parent: StateResult
+) -> set[str]:
+    """Return the delta channels that an update has written. This needs no serializer.
+
+    `from_parent` misses one that had a snapshot in the parent, or did not exist yet.
+    """
+    versions = parent.value.get("channel_versions", {})
+    changed = {name for name in new.without_value if new.versions[name] != versions.get(name)}
+    if not changed:
+        return changed
+    rows = await client.scan_prefix(graph.thread, graph.writes(parent.value["id"]))
+    return changed.intersection(write.channel for write in sorted_writes(rows))
+
+
 async def of_record(
     client: AsyncStatehouse,
     codec: Codec,

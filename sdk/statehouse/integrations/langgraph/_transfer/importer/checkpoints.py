@@ -395,14 +395,18 @@ class ThreadCopier:
 
 async def _inherited(parent: Parent, checkpoint: Checkpoint) -> set[str]:
     """Return the delta channels that a checkpoint takes over from the copy of its parent."""
-    if parent.state is not None and parent.is_latest:
-        listed, stored = parent.state.delta_versions, parent.state.value_versions
-    elif (record := await parent.record()) is not None:
-        listed = delta_versions(record.value, record.value["metadata"])
-        stored = value_versions(record.value)
-    else:
+    state, is_update = parent.state, checkpoint.metadata.get("source") == "update"
+    if state is not None and parent.is_latest and not is_update:
+        return rebuilt.from_parent(checkpoint, state.delta_versions, state.value_versions)
+    if (record := await parent.record()) is None:
         return set()
-    return rebuilt.from_parent(checkpoint, listed, stored)
+    listed = delta_versions(record.value, record.value["metadata"])
+    inherited = rebuilt.from_parent(checkpoint, listed, value_versions(record.value))
+    if is_update:
+        inherited |= await rebuilt.written_by_update(
+            parent.client, parent.graph, checkpoint, record
+        )
+    return inherited
 
 
 def writes_in(rows: Iterable[Any]) -> list[StoredWrite]:
