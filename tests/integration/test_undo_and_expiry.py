@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from statehouse._calls import undo
+from statehouse._calls import ttl_changes
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.helpers.commits import assert_nothing_written
@@ -113,7 +113,7 @@ def test_a_fork_is_a_snapshot_but_what_is_restored_in_it_expires(client, agent_i
 def test_a_rollback_restores_the_ttl_of_an_equal_value(
     client, agent_id, monkeypatch, commits_replayed
 ):
-    monkeypatch.setattr(undo, "_REPLAYED_COMMITS_MAX", commits_replayed)
+    monkeypatch.setattr(ttl_changes, "_REPLAYED_COMMITS_MAX", commits_replayed)
     before = {"lost": HOUR, "longer": HOUR, "gained": None, "same": HOUR, "never": None}
     after = {"lost": None, "longer": 2 * HOUR, "gained": HOUR, "same": HOUR, "never": None}
     good = max(client.put(agent_id, key, "equal", ttl=ttl) for key, ttl in before.items())

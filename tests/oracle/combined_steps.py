@@ -544,6 +544,8 @@ class Steps:
             key
             for key in theirs.keys() - different
             if model.attachment(source, key) != model.attachment(target, key)
+            or bool(model.version_with_ttl(source, key, model.commit_ts))
+            != bool(model.version_with_ttl(target, key, model.commit_ts))
         }
         check("merged keys that do not differ", decisions.keys() - different - reattached, set())
         for key in sorted(different):

@@ -10,22 +10,27 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import errors
 from statehouse._calls import history, ownership, partial_names, reads, replay
 from statehouse._calls.transaction import BaseTransaction
+from statehouse._calls.ttl_changes import changes_of_ttl
 from statehouse._session.session import Session
+from statehouse._values import codec
 from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import requests
-from statehouse.limits import GET_MANY_KEYS_MAX, METADATA_CAUSES_MAX, TRANSACTION_OPERATIONS_MAX
+from statehouse.limits import (
+    METADATA_CAUSES_MAX,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+    UPLOAD_BYTES_MAX,
+)
 from statehouse.models.attributes import Attributes
-from statehouse.models.diff import Diff, KeyChange, RollbackPlan
-from statehouse.models.events import ForkChange, RemovalChange, ReplayEvent
+from statehouse.models.diff import RollbackPlan
+from statehouse.models.events import ReplayEvent
 from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.state import At
 
 Begin = Callable[[Mapping[str, Any]], BaseTransaction]
 """Begins a transaction with this metadata."""
 
-_REPLAYED_COMMITS_MAX: Final = 1000
-"""After this many commits, comparing an agent's keys is likely to cost less than replaying."""
 _COMMIT_LIMITS: Final = ("transaction_", "upload_")
 """How the names of the limits on one commit begin."""
 
@@ -117,7 +122,7 @@ async def plan_rollback(
         with_attachments=True,
     )
     diff = await history.diff(session, request)
-    differing = [*diff.keys, *await _changes_of_ttl(session, diff, prefix)]
+    differing = [*diff.keys, *await changes_of_ttl(session, diff, prefix, since=diff.a)]
     differing.sort(key=lambda change: change.key)
     had_value = [change.key for change in differing if change.before is not None]
     expired = (await reads.lifetimes(session, namespace, agent_id, diff.a, had_value)).expired
@@ -130,74 +135,18 @@ async def plan_rollback(
     return plan
 
 
-async def _changes_of_ttl(session: Session, diff: Diff, prefix: str) -> list[KeyChange]:
-    """Return the keys that a diff leaves out, because only their TTL differs."""
-    agent = diff.namespace, diff.agent_id
-    written = await _keys_written_between(session, diff, prefix)
-    if written is None:
-        written = await _keys_of_other_commits(session, diff, prefix)
-    equal = sorted(written.difference(change.key for change in diff.keys))
-    old = (await reads.lifetimes(session, *agent, diff.a, equal)).ttls
-    new = (await reads.lifetimes(session, *agent, diff.b, equal)).ttls
-    keys = [key for key in equal if old.get(key) != new.get(key)]
-
-    changes = []
-    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
-        batch = keys[start : start + GET_MANY_KEYS_MAX]
-        fields: dict[str, Any] = {
-            "namespace": diff.namespace,
-            "agent_id": diff.agent_id,
-            "keys": batch,
-        }
-        sides = [
-            await reads.get_many(session, requests.build(state.GetManyRequest, at=at, **fields))
-            for at in (diff.a, diff.b)
-        ]
-        for before, after in zip(*sides, strict=True):
-            if before.exists and after.exists:
-                changes.append(KeyChange(before.key, before, after))
-    return changes
-
-
-async def _keys_written_between(session: Session, diff: Diff, prefix: str) -> set[str] | None:
-    """Return the keys written between a diff's points, or None if a short replay cannot tell."""
-    if diff.a >= diff.b:
-        return set()
-    # Without the prefix, which would hide that the agent was replaced by a fork.
-    span = diff.namespace, diff.agent_id, diff.a + 1, diff.b
-    request = requests.replay(*span, limit=_REPLAYED_COMMITS_MAX, preview_bytes=0)
-    try:
-        async with aclosing(replay.events(session, request)) as batches:
-            events = [event async for batch in batches for event in batch]
-    except errors.TrimmedError:
-        return None
-    operations = [operation for event in events for operation in event.operations]
-    is_replaced = any(isinstance(op.system_change, ForkChange | RemovalChange) for op in operations)
-    if is_replaced or len(events) == _REPLAYED_COMMITS_MAX:
-        return None
-    return {op.key for op in operations if op.system_change is None and op.key.startswith(prefix)}
-
-
-async def _keys_of_other_commits(session: Session, diff: Diff, prefix: str) -> set[str]:
-    """Return the keys that have a value at both of a diff's points, from different commits."""
-    fields: dict[str, Any] = {
-        "namespace": diff.namespace,
-        "agent_id": diff.agent_id,
-        "prefix": prefix,
-    }
-    commits = []
-    for at in (diff.a, diff.b):
-        request = requests.build(state.ScanRequest, at=at, preview_bytes=0, **fields)
-        records, _ = await reads.scan(session, request)
-        commits.append({record.key: record.commit_ts for record in records})
-    old, new = commits
-    return {key for key in old.keys() & new.keys() if old[key] != new[key]}
-
-
 def check_key_count(plan: RollbackPlan) -> None:
     """Raise TooLargeError if a plan has more keys than one commit can write."""
     if (count := len(plan.changes)) > TRANSACTION_OPERATIONS_MAX:
         raise _too_large(plan, "transaction_operations_max", TRANSACTION_OPERATIONS_MAX, count)
+
+
+def check_value_bytes(plan: RollbackPlan) -> None:
+    """Raise TooLargeError if a plan's values alone are more than one commit can hold."""
+    restored = (change.before for change in plan.changes if change.key not in plan.expired)
+    size_bytes = sum(codec.encode(record.value).size_bytes for record in restored if record)
+    if size_bytes > UPLOAD_BYTES_MAX + TRANSACTION_BYTES_MAX:
+        raise _too_large(plan, "upload_bytes_max", UPLOAD_BYTES_MAX, size_bytes)
 
 
 def _too_large(

@@ -65,3 +65,17 @@ def test_too_many_changes_are_counted_and_fit_by_prefix(ctl, client, count, name
     for part in ("a/", "b/"):
         assert ctl("rollback", agent, "--at", good, "--prefix", part).code == 0
     assert not client.diff(agent, good)
+
+
+@pytest.mark.extended
+def test_too_many_bytes_are_reported_by_the_dry_run_too(ctl, client):
+    for key in "ab":
+        good = client.put("a", key, bytes(34 * 1024 * 1024))
+    for key in "ab":
+        bad = client.put("a", key, 0)
+    result = ctl("rollback", "a", "--at", good)
+    assert (result.code, client.head().commit_ts) == (1, bad)
+    assert "2 keys" in result.err
+    assert "--prefix" in result.err
+    assert ctl("rollback", "a", "--at", good, "--dry-run").err == result.err
+    assert ctl("rollback", "a", "--at", good, "--dry-run", "--prefix", "a").code == 0

@@ -4,7 +4,7 @@ from datetime import timedelta
 from itertools import product
 
 import pytest
-from statehouse._calls import merging, reads
+from statehouse._calls import merging, reads, ttl_changes
 from statehouse._wire import requests
 from statehouse.errors import MergeConflictError, UnrelatedAgentsError
 from statehouse.models.events import LabelChange
@@ -68,6 +68,35 @@ def test_merged_values_keep_their_ttl(merge_on):
         request = requests.build(GetManyRequest, with_ttl=True, **fields)
         ttls = await client._session.run(reads.get_ttls, request)
         assert ttls == {"token": timedelta(seconds=60)}
+
+    merge_on(scenario)
+
+
+@pytest.mark.parametrize("replayed_commits", [1, 1000])
+def test_a_change_of_only_the_ttl_is_merged(merge_on, monkeypatch, replayed_commits):
+    monkeypatch.setattr(ttl_changes, "_REPLAYED_COMMITS_MAX", replayed_commits)
+    keys = ["kept", "limited", "retimed", "rewritten", "untouched"]
+
+    async def minutes(client):
+        ttls = await client.tooling.get_ttls("t", keys)
+        return {key: ttl // timedelta(minutes=1) for key, ttl in ttls.items()}
+
+    async def scenario(client):
+        for key in keys:
+            await client.put("t", key, 0, ttl=None if key == "limited" else 600)
+        await client.fork("t", "f")
+        await write(client, "f", kept=0, retimed=0, rewritten=0, a=0)
+        await client.put("f", "limited", 0, ttl=120)
+        await client.put("t", "retimed", 0, ttl=180)
+        await client.put("t", "rewritten", 1, ttl=600)
+        merge = await client.merge("f", "t")
+        assert [write.key for write in merge.written] == ["kept", "limited"]
+        others = {"retimed": 3, "rewritten": 10, "untouched": 10}
+        assert await minutes(client) == others | {"limited": 2}
+        assert (await client.merge("f", "t")).commit_ts is None
+        await write(client, "f", limited=0)
+        await client.merge("f", "t")
+        assert await minutes(client) == others
 
     merge_on(scenario)
 
