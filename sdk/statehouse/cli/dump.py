@@ -19,6 +19,7 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
+from statehouse._shared import markers
 from statehouse._shared.command_line import Command, UserFile, UserPath
 from statehouse._shared.name_boundary import may_cut
 from statehouse._shared.private_files import replacing
@@ -262,7 +263,9 @@ def _write(
     known_at = dict.fromkeys(before.records, before.commit_ts)
     try:
         for batch in batches:
-            tx = client.begin_transaction(**settings.metadata | batch.metadata)
+            # `memory revert` must know an operator's write after an erasure too.
+            note = batch.metadata or {"extra": markers.keep("actor")}
+            tx = client.begin_transaction(**settings.metadata | note)
             tx.require_not_erased(agent, since=before.commit_ts)
             for entry in batch.entries:
                 _buffer(tx, agent, entry, known_at.get(entry.key))
