@@ -215,6 +215,85 @@ def test_two_periods_can_be_reverted_from_the_last(revert, store, client):
     assert texts_in(store) == {"note": "good"}
 
 
+@pytest.mark.parametrize("ends_now", [False, True])
+def test_a_period_that_was_too_short_can_be_widened(revert, store, client, ends_now):
+    write(store, note="good", edited="good", later="good")
+    monday = now(client)
+    write(store, note="monday", created="monday", later="monday")
+    tuesday = now(client)
+    write(store, note="tuesday", created="tuesday", later="tuesday", edited="tuesday")
+    until = now(client)
+    revert(tuesday, until, "--yes")
+    until = now(client) if ends_now else until
+    write(store, later="a customer's")
+    plan = revert(monday, until, "--yes")["plan"]
+    assert texts_in(store) == {"note": "good", "edited": "good", "later": "a customer's"}
+    assert (plan["kept"], plan["already_reverted"]) == ({"m/later": "written"}, ["m/edited"])
+
+
+@pytest.mark.parametrize("ends_now", [False, True])
+def test_a_shorter_period_brings_no_reverted_value_back(revert, store, client, ends_now):
+    points = []
+    for text in ("good", "monday", "tuesday"):
+        write(store, note=text)
+        points.append(now(client))
+    revert(points[0], points[2], "--yes")
+    revert(points[1], now(client) if ends_now else points[2], "--yes")
+    assert texts_in(store) == {"note": "good"}
+
+
+def test_a_write_between_two_periods_stays(revert, store, client):
+    points = []
+    for text in ("good", "monday", "a customer's", "friday"):
+        write(store, note=text)
+        points.append(now(client))
+    revert(*points[2:], "--yes")
+    assert revert(*points[:2], "--yes")["plan"]["kept"] == {"m/note": "written"}
+    assert texts_in(store) == {"note": "a customer's"}
+
+
+def test_an_open_ended_revert_can_be_done_again_after_its_undo(ctl, revert, store, client):
+    write(store, note="good")
+    since = now(client)
+    write(store, note="bad", created="bad")
+    first = revert(since, "2999-01-01", "--yes")["result"]
+    assert ctl("memory", "revert", first["id"], "--reason", "r").code == 0
+    revert(since, "2999-01-01", "--yes")
+    assert texts_in(store) == {"note": "good"}
+
+
+@pytest.mark.parametrize("command", ["rollback", "merge", "load"])
+def test_an_operator_is_known_after_an_erasure_of_notes(
+    ctl, revert, store, client, command, tmp_path
+):
+    write(store, note="fixed", private="one")
+    fixed, file = now(client), tmp_path / "dump.json"
+    file.write_text(ctl("dump", AGENT).out)
+    write(store, note="old", private="two")
+    client.fork(AGENT, "draft")
+    client.rollback("draft", fixed)
+    since = now(client)
+    arguments = {
+        "rollback": (AGENT, "--at", fixed),
+        "merge": ("draft", AGENT),
+        "load": (AGENT, file, "--merge"),
+    }
+    result = ctl(command, *arguments[command])
+    assert result.code == 0, result.err
+    client.erase(AGENT, key=":private", reason="asked")
+    assert revert(since, now(client), "--yes")["plan"]["kept"]["m/note"] == "operator"
+    assert texts_in(store) == {"note": "fixed"}
+
+
+def test_a_revert_can_be_undone_after_an_erasure_of_its_notes(ctl, revert, store, client, period):
+    first = revert(*period, "--yes")["result"]
+    client.erase(AGENT, key=":created", reason="asked")
+    assert list(client.history(AGENT, ":changed"))[-1].metadata.erased
+    assert revert(*period, "--yes")["result"] == first
+    ctl("memory", "revert", first["id"], "--reason", "r")
+    assert texts_in(store) == {key: BAD[key] for key in BAD if key != "created"}
+
+
 def test_a_backfill_is_no_write_and_the_readers_are_listed(ctl, store, client):
     def answer(state):
         return {"messages": [("ai", store.get(FOLDER, state["messages"][-1].text).value["text"])]}

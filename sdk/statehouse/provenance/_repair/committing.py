@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -207,6 +207,14 @@ async def last_write_of(
     client: AsyncStatehouse, address: Key, current: StateResult
 ) -> KeyVersion | None:
     """Return the version that gave a memory the value of `current`, without that value."""
+    async with aclosing(writes_to(client, address, current)) as versions:
+        return await anext(versions, None)
+
+
+async def writes_to(
+    client: AsyncStatehouse, address: Key, current: StateResult
+) -> AsyncGenerator[KeyVersion]:
+    """Yield the versions that wrote a memory up to `current`, newest first and without values."""
     scoped = client.with_options(namespace=address.namespace)
     history = scoped.history(
         address.agent_id,
@@ -220,8 +228,7 @@ async def last_write_of(
         async for version in versions:
             # The store embeds a replaced value later. That adds a version, but is no change.
             if not version.attached:
-                return version
-    return None
+                yield version
 
 
 def name_of(address: Key) -> str:

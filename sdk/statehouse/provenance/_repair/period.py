@@ -5,7 +5,8 @@ which memories it wrote, so the work does not depend on how many others there ar
 
 Only the application's *latest* writes to a memory are undone: those after the period's last edit by
 an operator, or its last expiry. For example, if the period has a write, a repair and another write,
-the memory gets the repaired value back.
+the memory gets the repaired value back. The revert of another period is no such edit, so a period
+that turns out to be too short can be reverted again with an earlier start.
 
 The revert is committed as a repair, so `revert_repair` undoes it. Its id is derived from the period
 and the folder. A second attempt therefore continues the first one, under the same id.
@@ -13,13 +14,13 @@ and the folder. A second attempt therefore continues the first one, under the sa
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from hashlib import sha256
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from statehouse import _memories as memories
 from statehouse.conversations._attribution.attribution import Key
@@ -33,6 +34,7 @@ from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.integrations.langgraph._format.store_layout import Namespace
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, same
+from statehouse.models.history import KeyVersion
 from statehouse.models.state import At, StateResult, value_to_dict
 from statehouse.provenance._repair.committing import (
     ID_PREFIX,
@@ -41,18 +43,20 @@ from statehouse.provenance._repair.committing import (
     RepairResult,
     RepairRun,
     check_reason,
-    last_write_of,
     writes_of_run,
+    writes_to,
 )
-from statehouse.provenance._repair.period_log import Obstacle, PeriodLog, WrittenMemory
+from statehouse.provenance._repair.period_log import (
+    PERIOD_ID,
+    Obstacle,
+    PeriodLog,
+    WrittenMemory,
+    reverted_period,
+)
 from statehouse.provenance.progress import StageProgress, ignore_progress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
-
-PERIOD_ID: Final = re.compile(
-    rf"{ID_PREFIX}(?P<since>\d{{1,19}})-(?P<until>\d{{1,19}})-[0-9a-f]{{8}}"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +180,8 @@ async def _commit_at(client: AsyncStatehouse, point: At, folder: Namespace) -> i
     """Return the last commit at a point. A time may be before the first commit, or in future."""
     if isinstance(point, str) and not folder:
         raise InvalidRequestError(
-            f"{point!r} is not a commit number or a time. A label belongs to one agent, so it"
-            " needs a folder of that agent; nothing was written"
+            f"{point!r} is not a commit number, a time or an age such as '0s ago'. A label"
+            " belongs to one agent, so it needs a folder of that agent; nothing was written"
         )
     owner_of_label = layout.agent_of(folder) if isinstance(point, str) else None
     try:
@@ -301,25 +305,35 @@ async def _unless_changed(
     """Return a memory's outcome, or why it stays if it has been written since the period."""
     if current.commit_ts == written.last_ts or outcome == "erased":
         return outcome
-    address = Key(client.namespace, written.agent_id, written.key)
-    last = await last_write_of(client, address, current)
-    if last is None:  # Its agent was removed.
-        return "written"
-    if last.commit_ts == written.last_ts:
-        return outcome
-    if is_period_revert(last.metadata.run_id.removesuffix(REVERT_SUFFIX)):
-        if not isinstance(outcome, memories.Repair):
-            return "reverted" if outcome == "unchanged" else outcome
-        # This revert may have been undone, or a later period may have been reverted first.
-        return outcome if await _has_value_of_period(client, written, current) else "written"
-    return "operator" if memories.is_by_operator(last.metadata) else "written"
+    last = await _last_write_in_effect(client, written, current)
+    if last is None:
+        is_agent_removed = not current.version
+        return "written" if is_agent_removed else "reverted"
+    if last.commit_ts > written.last_ts:
+        return "operator" if memories.is_by_operator(last.metadata) else "written"
+    if last.trimmed and isinstance(outcome, memories.Repair):
+        return "trimmed"
+    is_undone = last.commit_ts <= written.base_ts
+    return "reverted" if is_undone else outcome
 
 
-async def _has_value_of_period(
+async def _last_write_in_effect(
     client: AsyncStatehouse, written: WrittenMemory, current: StateResult
-) -> bool:
-    try:
-        left = await client.get_state(written.agent_id, written.key, at=written.last_ts)
-    except TrimmedError:
-        return False
-    return not left.erased and left.exists == current.exists and same(left.value, current.value)
+) -> KeyVersion | None:
+    """Return a memory's last write that is no revert of a period, and that none has undone."""
+    undone_reverts: set[str] = set()
+    reverted: list[range] = []
+    address = Key(client.namespace, written.agent_id, written.key)
+    async with aclosing(writes_to(client, address, current)) as versions:
+        async for version in versions:
+            run_id = version.metadata.run_id
+            period = reverted_period(version.metadata)
+            if period is None:
+                is_covered = any(version.commit_ts in commits for commits in reverted)
+                if not is_covered or memories.is_by_operator(version.metadata):
+                    return version
+            elif run_id.endswith(REVERT_SUFFIX):
+                undone_reverts.add(run_id.removesuffix(REVERT_SUFFIX))
+            elif run_id not in undone_reverts:
+                reverted.append(period)
+    return None

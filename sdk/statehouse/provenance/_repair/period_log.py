@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from statehouse import _memories as memories
 from statehouse.errors import (
@@ -13,14 +14,25 @@ from statehouse.errors import (
 )
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.integrations.langgraph._format.store_layout import Namespace
-from statehouse.models.events import Operation, ReplayEvent
+from statehouse.models.events import Metadata, Operation, ReplayEvent
+from statehouse.provenance._repair.committing import ID_PREFIX, REVERT_SUFFIX
 from statehouse.provenance.progress import StageProgress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
 
+PERIOD_ID: Final = re.compile(
+    rf"{ID_PREFIX}(?P<since>\d{{1,19}})-(?P<until>\d{{1,19}})-[0-9a-f]{{8}}"
+)
+
 Obstacle = Literal["operator", "written", "erased", "expired", "trimmed"]
 """Why a memory stays as it is."""
+
+
+def reverted_period(metadata: Metadata) -> range | None:
+    """Return the commits of a period, if this commit reverts it, or undoes that revert."""
+    match = PERIOD_ID.fullmatch(metadata.run_id.removesuffix(REVERT_SUFFIX))
+    return range(int(match["since"]) + 1, int(match["until"]) + 1) if match else None
 
 
 @dataclass(slots=True)
@@ -45,9 +57,12 @@ class WrittenMemory:
     last_ts: int = 0
     has_deletion: bool = False
 
-    def add(self, event: ReplayEvent, operation: Operation) -> None:
-        """Note the period's next operation on the memory."""
-        if operation.action == "attach":  # It has the value of the version before it.
+    def add(self, event: ReplayEvent, operation: Operation, since: int) -> None:
+        """Note the next operation on the memory of the period that begins after `since`."""
+        reverted = reverted_period(event.metadata)
+        reverts_part_of_period = reverted is not None and reverted.start > since
+        # Either only repeats the value of an earlier version.
+        if operation.action == "attach" or reverts_part_of_period:
             if self.versions:
                 self.versions.append(operation.version)
             return
@@ -124,4 +139,5 @@ class PeriodLog:
             agent_id, key = replayed_agent or operation.agent_id, operation.key
             if operation.system_change is None and layout.is_memory(agent_id, key):
                 keys = self._by_agent.setdefault(agent_id, {})
-                keys.setdefault(key, WrittenMemory(agent_id, key, self.since)).add(event, operation)
+                written = keys.setdefault(key, WrittenMemory(agent_id, key, self.since))
+                written.add(event, operation, self.since)
