@@ -10,7 +10,6 @@ The node lists them from its indexes, so the cost follows the data whose writer 
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Final
 
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
@@ -26,11 +25,6 @@ from statehouse.forgetting._customer.model import (
     user_conditions,
 )
 from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
-
-_ASSIGN_ADVICE: Final = (
-    "If a field of their state names the user, assign them with"
-    " `statehousectl threads --assign-users FIELD`. It also takes your own list, as a CSV file."
-)
 
 
 async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
@@ -52,11 +46,15 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
         was_moved = MOVED_LAYOUT in agent.values.get(LAYOUT, ())
         if FRAMEWORK in agent.values and agent.agent_id not in listed and not was_moved:
             threads.append(agent.agent_id)
+    assign = client.tooling.target.command("threads", options=["--assign-users", "FIELD"])
     return Gap(
         kind="no-user",
         names=tuple(threads),
         description=f"{len(threads):,} thread(s) have no user, so any may be this customer's",
-        advice=_ASSIGN_ADVICE,
+        advice=(
+            f"If a field of their state names the user, assign them with `{assign}`. It also takes"
+            " your own list, as a CSV file."
+        ),
     )
 
 

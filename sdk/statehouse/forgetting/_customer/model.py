@@ -8,6 +8,7 @@ from hashlib import sha256
 from typing import Any, Final, Literal, get_args
 from urllib.parse import unquote
 
+from statehouse._shared.suggestions import Target
 from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
@@ -617,6 +618,7 @@ class Report:
         examined_at: For a plan that is to be erased, the last commit before it was read.
         purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
             has no deadline. None if retention has never trimmed anything.
+        target: The cluster and the namespace, for the commands that it suggests.
     """
 
     request: Request
@@ -632,6 +634,7 @@ class Report:
     may_be_mistyped: bool = False
     examined_at: int = 0
     purge_deadline_days: int | None = None
+    target: Target = field(default_factory=Target)
 
     def with_unknown(self, text: str) -> "Report":
         """Return the report with one more reason why something may be missing, unless it has it."""
@@ -787,10 +790,11 @@ class Report:
                 f"no thread matches {self.request.filter}; check the filter, or leave it out to"
                 " erase only the memories that you name"
             )
+        erasures = self.target._replace(namespace=None).command("erasures")
         return (
             "no thread matches. The filter has a checked text, so it is not recorded, and"
             " an earlier erasure cannot be told from a mistyped filter. If an earlier run"
-            " exited with 0, it was complete; `statehousectl erasures` lists what it erased,"
+            f" exited with 0, it was complete; `{erasures}` lists what it erased,"
             " with its reason. Otherwise check the filter, and pass any memories that it left"
             " as --memories"
         )

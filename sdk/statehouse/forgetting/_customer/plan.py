@@ -138,8 +138,13 @@ class Planner:
         if self._request.filter:
             for agent_id in self._shared_stores:
                 self._note_unknown(shared_store.shared_store_problem(agent_id))
-        report = Report(self._request, items=self._reported_items(), unknown=tuple(self._unknown))
-        report = replace(report, written_by_others=self._names_taken_for_others())
+        report = Report(
+            self._request,
+            items=self._reported_items(),
+            unknown=tuple(self._unknown),
+            written_by_others=self._names_taken_for_others(),
+            target=self._client.tooling.target,
+        )
         # The customer's threads may all be proposals, and the operator may keep them all.
         if self._request.filter and not (report.has_thread or self._has_proposed_thread):
             return replace(report, may_be_mistyped=await self._may_be_mistyped(now))

@@ -502,9 +502,10 @@ async def reject_unknown_acceptances(client: AsyncStatehouse, plan: Report) -> N
         # A script passes `--erase memories/$USER_ID` for a customer without memories too.
         if await memories.is_unused_name_of_customer(client, name, plan.request.customer_ids):
             continue
+        assign = client.tooling.target.command("threads", options=["--assign-users", "FILE.csv"])
         raise InvalidRequestError(
             f"{name} is not proposed, so nothing was erased. If it is this customer's"
-            " thread and has no user, assign it with `statehousectl threads --assign-users`"
+            f" thread and has no user, assign it with `{assign}`"
         )
 
 
