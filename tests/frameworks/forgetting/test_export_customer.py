@@ -185,6 +185,60 @@ def test_a_folder_of_another_tenant_is_left_out_even_if_the_filter_names_none(cl
     assert names(report.included) == ["acme/7/note", "chat/a", "memories/7/note"]
 
 
+def test_a_folder_inside_another_users_needs_a_decision(client, file):
+    for user in ("7", "42"):
+        say(client, user, "hello", user_id=user)
+    remember(client, ("memories", "42", "orders", "7"), "foreign")
+    write_in_run(client, "run", ("memories", "42", "7"), "own-run", user_id="7")
+    report = incomplete(client, file, metadata={"user_id": "7"})
+    copy = file.read_text("utf-8")
+    assert ("foreign" in copy, "own-run" in copy) == (False, True)
+    assert names(report.proposed) == ["memories/42/orders/7/note"]
+
+
+@pytest.mark.parametrize("named", [{}, {"tenant": "42"}])
+def test_a_tenant_may_have_the_id_of_another_user(client, file, named):
+    for user in ("7", "42"):
+        say(client, user, "hello", user_id=user, tenant="42")
+    remember(client, ("42", "7"), "own")
+    report = export_customer(client, file, metadata={"user_id": "7"} | named)
+    assert names(report.included) == ["42/7/note", "chat/7"]
+
+
+def test_including_a_thread_does_not_include_another_users_fork_of_it(client, file):
+    turn(client, "mine", "own")
+    client.fork("mine", "theirs")
+    turn(client, "theirs", "foreign", "u2")
+    assert names(incomplete(client, file, **ADA, include=["mine"]).shared) == ["theirs"]
+    assert "foreign" not in file.read_text("utf-8")
+    report = export_customer(client, file, **ADA, include=["mine"], omit=["theirs"])
+    assert names(report.included) == ["mine"]
+    assert "foreign" not in file.read_text("utf-8")
+    export_customer(client, file, **ADA, include=["mine", "theirs"])
+    assert "foreign" in file.read_text("utf-8")
+
+
+def test_a_filter_that_selects_several_users_needs_a_decision(client, file):
+    account = {"metadata": {"account": "7"}}
+    for thread in ("a", "b"):
+        say(client, thread, "own", user_id="u217", account="7")
+    export_customer(client, file, **account)
+
+    say(client, "c", "foreign", user_id="u2", account="7")
+    assert names(incomplete(client, file, **account).shared) == ["chat/a", "chat/b", "chat/c"]
+    assert not file.read_text("utf-8")
+    report = export_customer(client, file, **account, omit=["chat/c"])
+    assert names(report.included) == ["chat/a", "chat/b"]
+    assert len(export_customer(client, file, **account, include_shared=True).included) == 3
+
+
+def test_suggested_commands_name_the_clients_cluster_and_namespace(url, client, file):
+    say(client, "anonymous", "foreign")
+    target = f"--url {url} --namespace {client.namespace} threads --assign-users"
+    with pytest.raises(InvalidRequestError, match=target):
+        export_customer(client, file, **ADA, include=["chat/anonymous"])
+
+
 def test_recorded_requests_are_never_copied(client, file):
     def answer(state):
         model = FakeListChatModel(responses=["own-answer"])

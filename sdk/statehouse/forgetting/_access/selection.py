@@ -17,6 +17,7 @@ from urllib.parse import unquote
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels, grouped
+from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.model import (
@@ -31,7 +32,7 @@ from statehouse.forgetting._customer.model import (
 from statehouse.forgetting._customer.near_misses import reject_near_misses
 from statehouse.forgetting._customer.plan import Planner
 from statehouse.forgetting._customer.procedure import add_gaps, reject_unknown_acceptances
-from statehouse.forgetting._customer.threads import user_among
+from statehouse.forgetting._customer.threads import ThreadSelector, describe_users, user_among
 from statehouse.integrations.google_adk.layout import adk_user_of
 from statehouse.integrations.langgraph._format import store_layout
 
@@ -59,11 +60,12 @@ async def select(
     plan = await Planner(client, request, progress, histories_max=_HISTORIES_MAX).read(now)
     accepted = {item.name: item.why for item in plan.having("shared") if item.name in request.erase}
     if accepted:
-        request = replace(request, erase_shared=accepted)
+        request, shared = replace(request, erase_shared=accepted), plan.having("shared")
         plan = await Planner(client, request, progress, histories_max=_HISTORIES_MAX).read(now)
+        plan = _with_forks_apart(plan, shared)
     await reject_unknown_acceptances(client, plan)
 
-    judge = _Judge(client, request)
+    judge = _Judge(client, request, await _why_several_customers(client, plan))
     items = [await judge.thread(item) for item in plan.items]
     judge.reject_several_tenants()
     items = [await judge.memory(item) for item in items]
@@ -71,12 +73,39 @@ async def select(
     return await add_gaps(client, plan, progress)
 
 
+def _with_forks_apart(plan: Report, shared: Sequence[Item]) -> Report:
+    """Return a plan in which including a shared thread decides nothing about its forks.
+
+    An erasure must take them along. A copy need not, and another user may have continued one.
+    """
+    accepted, names = plan.request.erase_shared, {item.name for item in plan.items}
+    items = [replace(item, forks=()) if item.name in accepted else item for item in plan.items]
+    return replace(plan, items=(*items, *(item for item in shared if item.name not in names)))
+
+
+async def _why_several_customers(client: AsyncStatehouse, plan: Report) -> str:
+    """Explain that a filter without a user, such as `tenant=acme`, selects several, if it does."""
+    request = plan.request
+    if user_conditions(request.filter):
+        return ""
+    selector = ThreadSelector(client, request.filter, histories_max=_HISTORIES_MAX)
+    users: dict[str, User] = {}
+    for item in plan.having("selected"):
+        if item.kind == "memory" or item.name in request.keep | request.erase:
+            continue
+        users |= {user.id: user for user in await selector.users_of(item.address.agent_id)}
+        if len(users) > 1:
+            return f"the filter selects the threads of {describe_users(list(users.values()))}"
+    return ""
+
+
 class _Judge:
     """Corrects the states of a plan's items. Pass all of them to `thread` before `memory`."""
 
-    def __init__(self, client: AsyncStatehouse, request: Request) -> None:
+    def __init__(self, client: AsyncStatehouse, request: Request, why_several: str) -> None:
         self._client = client
         self._request = request
+        self._why_several = why_several
         users = user_conditions(request.filter)
         others = {name: text for name, text in request.filter.metadata.items() if name not in users}
         self._named_tenant = others if users else {}
@@ -97,7 +126,7 @@ class _Judge:
         if item.kind == "memory" or item.name in request.erase:
             return item
         for agent_id in item.agent_ids:
-            why = await self._why_doubtful(agent_id)
+            why = self._why_several or await self._why_doubtful(agent_id)
             if why and not request.include_shared:
                 return replace(item, state="shared", why=why, is_shared=True)
             if not why:
@@ -168,11 +197,13 @@ class _Judge:
         if not (self._request.names_customer(labels) and tenant.issubset(labels)):
             return False
         own = ids | tenant | {value for _, value in self._tenants}
-        if await self._has_tenant([label for label in labels if label not in own]):
+        others = [label for label in labels if label not in own]
+        if await self._has_tenant(others):
             return False
-        # Under `(organization, user)`, `7/2` is user 2 of organization 7.
+        # `2/orders/7` may be an order of user 2, and `7/2` user 2 of organization 7, even if the
+        # customer's own organization is 2.
         last_id = max(index for index, label in enumerate(labels) if label in ids)
-        return await user_among(self._client, labels[last_id + 1 :]) is None
+        return await user_among(self._client, [*others, *labels[last_id + 1 :]]) is None
 
     async def _has_tenant(self, labels: Sequence[str]) -> bool:
         for label in labels:
