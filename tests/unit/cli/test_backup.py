@@ -289,6 +289,14 @@ def test_credentials_in_a_url_are_rejected_without_being_shown(ctl, url):
         assert "hunter2" not in result.out + result.err
 
 
+def test_a_host_whose_clock_is_ahead_does_not_make_a_backup_younger(ctl, tmp_path, monkeypatch):
+    before_us, year_ns = time.time_ns() // 1000, 365 * 86_400 * 10**9
+    clock = SimpleNamespace(**vars(time) | {"time_ns": lambda: time.time_ns() + year_ns})
+    monkeypatch.setattr(backup, "time", clock)
+    assert ctl("backup", tmp_path / "a").code == 0
+    assert before_us <= verified_manifest(tmp_path / "a").taken_at_us <= time.time_ns() // 1000
+
+
 def test_backup_records_when_it_was_taken(ctl, tmp_path):
     before_us = time.time_ns() // 1000
     assert ", taken at " in ctl("backup", tmp_path / "a").out

@@ -220,19 +220,16 @@ def test_a_backup_that_outlived_a_rule_may_have_data_whose_erasure_found_nothing
     assert world.restored.outlived_rules == []
 
 
-@pytest.mark.parametrize("proof", ["pass", "export", None])
-def test_the_age_of_a_backup_goes_by_the_clusters_clock(world, proof):
+@pytest.mark.parametrize("rule", [Rule(duration_us=DAY_US), Rule(versions=1)])
+def test_a_recent_backup_of_an_idle_cluster_has_outlived_no_rule(world, rule):
     first = world.new()
-    first.commit(system_operation(Rule(duration_us=DAY_US)))
+    first.commit(system_operation(rule))
     world.offset_us = 4 * DAY_US
-    if proof == "pass":
-        first.apply(trims=True)
-    log = [first.export()] if proof == "export" else []
     paths = world.path(), world.path()
     backup = back_up(first.store, *paths, cluster_id="first", taken_at_us=world.now_us())
     first.commit(write("k"))
-    world.restore(backup, *log, first.export())
-    assert bool(world.restored.outlived_rules) == (proof is None)
+    world.restore(backup, first.export())
+    assert world.restored.outlived_rules == []
 
 
 def test_retention_keeps_erasures_and_reports_the_forks_that_it_trimmed(world):
