@@ -311,6 +311,16 @@ def test_a_deleted_conversation_stays_deleted(source):
     assert source.texts("ada") == []
 
 
+@only("langgraph")
+def test_an_application_is_noticed_even_if_all_that_it_wrote_was_erased(source):
+    source.import_()
+    config = {"configurable": {"thread_id": "cy", "user_id": "cy"}}
+    with StatehouseSaver() as saver:
+        source.graph.compile(saver).invoke({"messages": ["after the switch"]}, config)
+    source.forget("cy")
+    assert "an application has written" in source.import_(code=1)
+
+
 @pytest.mark.parametrize("removal", ["forget", "delete"])
 def test_a_removal_during_the_import_holds(source, removal, statehouse, monkeypatch):
     source.import_()
@@ -541,5 +551,33 @@ def test_removals_outlast_retention(kind, tmp_path, monkeypatch):
         await trim()
         assert await asyncio.to_thread(import_again) == [[], [], ["card of cy", "new"]]
         assert not await client.list_keys("google-adk/shop/ada")
+
+    retention_runner(tmp_path, monkeypatch)(scenario)
+
+
+@pytest.mark.parametrize("kind", [Adk, OpenAi])
+def test_an_expired_session_stays_out_after_retention_until_it_changes(kind, tmp_path, monkeypatch):
+    source = kind(tmp_path / "source")
+
+    def import_all():
+        for user in ("ada", "ben"):
+            source.say(user, f"card of {user}")
+        source.import_()
+
+    def import_after_ben_returns():
+        source.say("ben", "back")
+        if kind is OpenAi:  # Its rows are dated to the second.
+            with closing(sqlite3.connect(source.file)) as connection, connection:
+                later = "created_at = datetime(created_at, '+1 second') WHERE id = 3"
+                connection.execute(f"UPDATE agent_messages SET {later}")
+        assert "1 left out as deleted" in source.import_()
+        return [source.texts(user) for user in ("ada", "ben")]
+
+    async def scenario(client, trim):
+        await asyncio.to_thread(import_all)
+        for thread in await conversations.find_threads(client):
+            await client.remove_agent(thread.agent_id)
+        await trim()
+        assert await asyncio.to_thread(import_after_ben_returns) == [[], ["card of ben", "back"]]
 
     retention_runner(tmp_path, monkeypatch)(scenario)

@@ -43,7 +43,10 @@ async def expire(client, plan):
 
 
 def retention_runner(tmp_path, monkeypatch):
-    """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later."""
+    """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later.
+
+    The node's second member is a fake that never purges, so pass `timeout=0` to an erasure.
+    """
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     monkeypatch.setattr(clock_jumps, "_DISTRUST_US", 0)
     ahead_us = 0

@@ -217,7 +217,8 @@ def _position(source: SourceSession) -> float:
 def _was_deleted(copy: Copy, source: SourceSession, head: StateResult) -> bool:
     # A rollback deletes the keys, and leaves the agent.
     is_key_deleted = head.commit_ts > copy.removed_at and not copy.erasures
-    return is_key_deleted or copy.was_removed(source.created_at, _position(source))
+    position = _position(source)
+    return is_key_deleted or copy.was_removed(source.created_at, position, changed_at=position)
 
 
 def _check(source: Session) -> None:

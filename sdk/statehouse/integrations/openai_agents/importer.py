@@ -5,12 +5,13 @@ imported one that a session now lacks were removed in Statehouse.
 """
 
 import json
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._values.names import RESERVED
 from statehouse.integrations._base.batching import batches
-from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.importing.copies import Copy
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.chat.layout import ITEMS
@@ -67,6 +68,18 @@ def _rows(database: Database, table: str, session_id: str, problems: list[str]) 
     return rows
 
 
+def _changed_at(database: Database, table: str, session_id: str) -> float:
+    """Return the Unix time of a session's newest row, or 0 if the table does not record it."""
+    if "created_at" not in database.tables[table]:
+        return 0
+    query = f"SELECT max(created_at) FROM {table} WHERE session_id = ?"
+    with database.snapshot():
+        ((time,),) = database.query(query, session_id)
+    with suppress(AttributeError, ValueError):  # It is NULL, or no timestamp.
+        return utc(time).timestamp()
+    return 0
+
+
 async def copy_session(
     database: Database, table: str, client: AsyncStatehouse, session_id: str, counts: Counts
 ) -> None:
@@ -82,9 +95,11 @@ async def copy_session(
         counts.present += len(rows)
     else:
         copy = await Copy.read(client, log.agent_id, log.framework, (ITEMS,), read)
+        changed_at = _changed_at(database, table, session_id) if copy.removed_at else 0
+        copied = _count_copied(copy, rows, stored, changed_at)
         if _stays_erased(copy, stored):
             counts.erased += len(rows)
-        elif not await _update(client, log, copy, rows, stored, counts):
+        elif not await _update(client, log, copy, rows, stored, copied, counts):
             problems.append("Statehouse already has different items")
     counts.skipped += [f"session {session_id}: {problem}" for problem in problems]
 
@@ -104,10 +119,10 @@ async def _update(
     copy: Copy,
     rows: list[_Row],
     stored: list[Any],
+    copied: int,
     counts: Counts,
 ) -> bool:
-    """Append the rows that were never copied. Return False if the two sessions have diverged."""
-    copied = _count_copied(copy, rows, stored)
+    """Append the rows after the first `copied`. Return False if the two sessions have diverged."""
     present = _count_in_order(stored, rows[:copied])
     if present < len(stored) and (rows[copied:] or not _has_lost_items(copy, stored)):
         return False
@@ -126,10 +141,10 @@ async def _update(
     return True
 
 
-def _count_copied(copy: Copy, rows: list[_Row], stored: list[Any]) -> int:
+def _count_copied(copy: Copy, rows: list[_Row], stored: list[Any], changed_at: float) -> int:
     """Count the first rows that the session has had, even if it has lost them since."""
     if not stored and copy.removed_at and not copy.keys:
-        if not copy.was_removed(rows[0].id, rows[-1].id):
+        if not copy.was_removed(rows[0].id, rows[-1].id, changed_at):
             return 0
         if copy.position is None:
             return len(rows)

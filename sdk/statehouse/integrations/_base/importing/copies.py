@@ -4,7 +4,7 @@ Both are simply missing, so an importer asks the agent's events before it writes
 requires that nothing else has written the agent, so an erasure during the import holds too.
 
 Nothing is kept in a list of its own, which an erasure or a restore would have to know of. Each
-import's commit is marked with the position of its source, and only those positions are compared.
+import's commit is marked with the position of its source, and those positions are compared.
 """
 
 import math
@@ -48,6 +48,9 @@ class Copy:
     position: float | None = None
     _erased_through: float = -math.inf
     _is_removed_by_operator: bool = False
+    _removal_time: float = math.inf
+    _has_history: bool = False
+    """Whether a write of the importer's keys is left, which retention has not trimmed."""
 
     @classmethod
     async def read(
@@ -87,14 +90,19 @@ class Copy:
         """Return whether an erasure has covered a key, whatever its value was."""
         return any(erasure.covers(key, 0) for erasure in self.erasures)
 
-    def was_removed(self, began_at: float, position: float) -> bool:
+    def was_removed(self, began_at: float, position: float, changed_at: float) -> bool:
         """Return whether the entry between two positions stays out, now that its agent is gone.
 
         `remove-agent` is how an operator gives up a copy that has diverged. So unlike the
         application's deletion, it holds only until the source changes.
+
+        Once retention has trimmed the agent, `forget` finds nothing to erase, and no position is
+        left. So `changed_at`, the Unix time of the entry's last change in the source, decides.
         """
         if not self.removed_at:
             return False
+        if self._is_removed_by_operator and not self._has_history:
+            return changed_at <= self._removal_time
         if self._is_removed_by_operator:
             return position == self.position
         return self.position is None or began_at <= self.position
@@ -123,6 +131,7 @@ class Copy:
 
     def _note(self, event: ReplayEvent, prefixes: tuple[str, ...], *, is_import: bool) -> None:
         keys = [each.key for each in event.operations if each.key.startswith(prefixes)]
+        self._has_history |= bool(keys)
         if event.commit_ts > self.removed_at:
             self.keys.update(keys)
         if is_import:
@@ -134,15 +143,19 @@ class Copy:
         if any(isinstance(each.system_change, RemovalChange) for each in event.operations):
             is_last = event.commit_ts == self.removed_at
             self._is_removed_by_operator = is_last and event.metadata.actor != self._actor
+            self._removal_time = _time_of(event)
 
     def _note_import(self, event: ReplayEvent, keys: list[str]) -> None:
         self.position = None
         with suppress(KeyError, ValueError):
             self.position = float(event.metadata.extra[POSITION])
         # Imports of 0.15.0 have no position, but their source cannot have been ahead of its time.
-        latest_possible = event.committed_at.timestamp() if event.committed_at else math.inf
-        self.imports[event.commit_ts] = latest_possible if self.position is None else self.position
+        self.imports[event.commit_ts] = _time_of(event) if self.position is None else self.position
         self.imported_at |= dict.fromkeys(keys, event.commit_ts)
+
+
+def _time_of(event: ReplayEvent) -> float:
+    return event.committed_at.timestamp() if event.committed_at else math.inf
 
 
 async def _wrote_one_agent(client: AsyncStatehouse, commit_ts: int) -> bool:
