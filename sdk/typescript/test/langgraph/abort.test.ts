@@ -131,6 +131,18 @@ test.each(Object.entries(CLOSINGS))("closing %s stores an aborted run", async (_
   }
 });
 
+test("a new thread that is deleted right after an abort stays deleted", async () => {
+  // The first checkpoint is late, so the deletion would find no thread.
+  const delayPuts = async (url: string, init: RequestInit) => {
+    if (url.includes("checkpoints/put")) await setTimeout(50);
+    return fetch(url, init);
+  };
+  const saver = new StatehouseSaver(connect({ fetch: delayPuts }));
+  await new Shop("check").abortedRun(saver, "async");
+  await saver.deleteThread("t");
+  expect(await saver.getTuple(THREAD)).toBeUndefined();
+});
+
 test("a run that is aborted while it loads its thread can be resumed at once", async () => {
   const shop = new Shop();
   const fetchAndStop = (url: string, init: RequestInit) => {

@@ -29,6 +29,11 @@ test.each([
   await graph.invoke({ file: 1 }, { configurable: { thread_id: "a" }, metadata: { user_id } });
   await graph.invoke({ file: 1 }, { configurable: { thread_id: "b", user_id } });
   expect(await found(client, { user_id: "1180591620717411303424" })).toEqual(["a", "b"]);
+  const listed = new Set<string>();
+  for await (const { config } of new StatehouseSaver(client).list({}, { filter: { user_id } })) {
+    listed.add(config.configurable?.thread_id);
+  }
+  expect(listed).toEqual(new Set(["a", "b"]));
 });
 
 test.each([217n, { toJSON: () => "217" }])("so does that of a chat: %o", async (user_id) => {
