@@ -8,8 +8,12 @@ import signal
 _previous_handler = signal.signal(signal.SIGINT, lambda *_: os._exit(130))
 # By default gRPC logs every failed connection attempt.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-# Imports create many objects and no garbage, so the default of 700 only examines them repeatedly.
-gc.set_threshold(50_000)
+
+# Imports create many objects and no garbage, so the first collection waits until they are done.
+# Most commands end before it. A server then returns to the usual pace.
+_usual_thresholds = gc.get_threshold()
+gc.set_threshold(100_000)
+gc.callbacks.append(lambda *_: gc.set_threshold(*_usual_thresholds))
 
 from statehouse.cli.main import main  # noqa: E402  # the handler is set above
 
