@@ -117,9 +117,8 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         _print_rich_table(headers, cells)
         return
     widths = [max(map(len, column)) for column in zip(headers, *cells, strict=True)]
-    for row in [list(headers), *cells]:
-        padded = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        click.echo("  ".join(padded).rstrip())
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in [headers, *cells]]
+    click.echo("\n".join(lines))
 
 
 def _print_rich_table(headers: Sequence[str], cells: list[list[str]]) -> None:

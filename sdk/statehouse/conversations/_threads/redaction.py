@@ -12,7 +12,7 @@ from statehouse.conversations.model import Conversation, Step
 from statehouse.errors import MergeConflict
 from statehouse.models.attributes import FoundAgent
 from statehouse.models.events import AttributesChange, Operation, ReplayEvent
-from statehouse.models.history import KeyVersion
+from statehouse.models.history import KeyBlame, KeyVersion
 from statehouse.models.merge import MergedKey
 from statehouse.models.state import StateResult
 
@@ -22,6 +22,8 @@ _FIELDS_WITH_RECORDS: Final[dict[type, tuple[str, ...]]] = {
     ReplayEvent: ("operations",),
     Operation: ("value", "before", "system_change"),
     StateResult: ("value",),
+    KeyVersion: ("value",),
+    KeyBlame: ("last",),
 }
 _RECORDS: Final = (Operation, StateResult, KeyVersion, MergedKey)
 
@@ -53,7 +55,7 @@ def _redacted(item: Any) -> Any:
     """
     if item is None or isinstance(item, (str, int)):
         return item
-    # A replay has thousands of these, and only a few of their fields can hold a record.
+    # A replay or a blame has thousands of these, and only a few of their fields can hold a record.
     if type(item) in _FIELDS_WITH_RECORDS:
         return _redacted_fields(item, _FIELDS_WITH_RECORDS[type(item)])
     if isinstance(item, Conversation | Step):
