@@ -343,3 +343,11 @@ def test_verify_finds_corruption_that_an_earlier_release_copied(ctl, faults, tmp
     ):
         assert (result.code, result.out) == (1, "")
         assert "was already damaged when it was backed up" in result.err
+
+
+@pytest.mark.parametrize("may_hold_erased", [False, True])
+def test_warns_if_the_node_could_not_purge_first(ctl, faults, tmp_path, may_hold_erased):
+    faults.header = {"may_hold_erased": may_hold_erased}
+    result = ctl("backup", tmp_path / "a")
+    assert result.code == 0, result.err
+    assert ("may hold erased values, because n2 cannot purge" in result.err) == may_hold_erased
