@@ -25,7 +25,7 @@ def fields_of(attachment: bytes) -> dict[str, Any] | None:
 def vectors_in(attachment: bytes) -> tuple[str, int, bytes] | None:
     """Return the model, the dimensions and the data of an attachment's vectors, if valid."""
     field = (fields_of(attachment) or {}).get(EMBEDDING_FIELD)
-    # A node calls this for each record that it ranks, and `match` takes three times as long.
+    # A node calls this for each record that it ranks, and `match` is many times slower.
     if type(field) is not list or len(field) != 3:
         return None
     model, dims, data = field
