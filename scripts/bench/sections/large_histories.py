@@ -3,6 +3,7 @@
 CPU time is that of this process plus one node, or plus PostgreSQL.
 """
 
+import gc
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -104,6 +105,7 @@ def _read_history(
     """Read with a new connection and a new saver, which have nothing cached."""
     with open_saver() as saver:
         graph, server_cpu_s = _graph(saver), cpu_clock(server.pids)
+        gc.collect()  # Or this sample may pay for the garbage of another system's.
         before_bytes = tcp_bytes_received()
         before_s = server_cpu_s() + time.process_time()
         states = graph.get_state_history(_THREAD, limit=limit)

@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from statehouse.conversations._decoding.decoders import _BUILT_IN, decoder_of
 from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import TrimmedError, UnavailableError
@@ -87,3 +88,7 @@ async def test_cancellation_reaches_the_running_decoder_and_closes_the_others():
     with pytest.raises(asyncio.CancelledError):
         await task
     assert ended == ["stuck", "a"]
+
+
+def test_each_built_in_decoder_is_listed_under_its_own_framework():
+    assert [decoder_of(name).framework for name in _BUILT_IN] == list(_BUILT_IN)
