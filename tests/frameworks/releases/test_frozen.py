@@ -179,6 +179,19 @@ def test_a_copy_continues_after_its_original_was_erased(url):
     assert [text.rstrip(".") for text in messages[::2]] == ["question 0", "question 1", "more"]
 
 
+@pytest.mark.parametrize("url", frozen.releases_since("0.16.0"), indirect=True)
+def test_a_thread_keeps_an_inherited_channel_and_the_user_of_its_context(url):
+    with Statehouse(url, "runs") as client:
+        StatehouseSaver(client).prune(["filing"])
+        graph = threads.filing_graph(client, has_files=True)
+        state = graph.invoke({"files": ["done.md"]}, data.config("filing"))
+        assert state == {"log": ["no files"], "files": ["plan.md", "done.md"]}
+        # A copy gets its users from the checkpoints.
+        StatehouseSaver(client).copy_thread("context", "copy")
+        found = conversations.find_threads(client, metadata={"user_id": "cy"})
+        assert {thread.agent_id for thread in found} == {"context", "copy"}
+
+
 def test_chat(url):
     with Statehouse(url, "chat") as client:
         chat = Chat("ben", client, metadata={"user_id": "ben"}, tags=["support"])

@@ -16,8 +16,7 @@ from statehouse.models.events import ReplayEvent
 from statehouse.provenance._repair.committing import (
     writes_of_run,
 )
-from statehouse.provenance._repair.period import PERIOD_ID
-from statehouse.provenance._repair.period_log import PeriodLog
+from statehouse.provenance._repair.period_log import PERIOD_ID, PeriodLog
 from statehouse.provenance.progress import StageProgress, ignore_progress
 
 if TYPE_CHECKING:
