@@ -302,9 +302,9 @@ def _each_line(file: IO[bytes], name: str) -> Iterator[_Line | None]:
     """Yield each line by itself, and None for a last one whose writing was interrupted."""
     offset = file.seek(0)
     for number, text in enumerate(file, 1):
+        # The checksum covers bytes. In joined logs, any line can have a byte order mark.
+        content = text.removeprefix(BOM_UTF8)
         try:
-            # The checksum covers bytes. In joined logs, any line can have a byte order mark.
-            content = text.removeprefix(BOM_UTF8)
             if content.strip():
                 start = offset + len(text) - len(content)
                 yield _parse_line(content.removesuffix(b"\n"), number, start)
@@ -316,7 +316,7 @@ def _each_line(file: IO[bytes], name: str) -> Iterator[_Line | None]:
         except ValueError as error:
             if number == 1:
                 _require_utf8(text, name)
-            if text.endswith(b"\n") or not _is_interrupted_write(text):
+            if text.endswith(b"\n") or not _is_interrupted_write(content):
                 raise _damage_error(name, number, str(error)) from None
             yield None
         offset += len(text)
@@ -420,13 +420,13 @@ def _write_durably(file: IO[bytes], data: bytes) -> None:
 
 
 def _last_text(file: IO[bytes]) -> tuple[int, bytes]:
-    """Return the offset and the bytes of a file's last line, with its newline if it has one."""
+    """Return the offset and bytes of a file's last line, with a newline but no byte order mark."""
     size = file.seek(0, os.SEEK_END)
     tail = b""
     while len(tail) < size and b"\n" not in tail[:-1]:
         file.seek(max(0, size - 2 * len(tail) - _TAIL_BYTES))
         tail = file.read()
-    text = tail[tail.rfind(b"\n", 0, -1) + 1 :]
+    text = tail[tail.rfind(b"\n", 0, -1) + 1 :].removeprefix(BOM_UTF8)
     return size - len(text), text
 
 

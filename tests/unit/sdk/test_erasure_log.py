@@ -5,6 +5,7 @@ import io
 import os
 import threading
 import tracemalloc
+from codecs import BOM_UTF8
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -373,3 +374,34 @@ def test_a_long_file_is_checked_and_compacted_in_little_memory(tmp_path, monkeyp
         tracemalloc.stop()
     assert peak_bytes < size_bytes / 4
     assert log.stat().st_size < 1000
+
+
+@pytest.mark.parametrize("mark", [b"", BOM_UTF8])
+@pytest.mark.parametrize("newline", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("has_final_newline", [True, False])
+@pytest.mark.parametrize("line_count", [1, 2])
+def test_log_that_an_editor_saved_is_read_and_continued(
+    tmp_path, mark, newline, has_final_newline, line_count
+):
+    log, exports = tmp_path / "log", [export(0, 3, 2), export(3, 5, 4), export(5, 7, 6)]
+    saved, added = exports[:line_count], exports[line_count]
+    data = mark + written(log, *saved).replace(b"\n", newline)
+    log.write_bytes(data if has_final_newline else data.rstrip())
+    assert erasure_log.read(log, pytest.fail) == saved
+    written(log, added)
+    assert erasure_log.read(log, pytest.fail) == [*saved, added]
+
+    log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:-1]))
+    with pytest.raises(BackupError, match="the line after it is missing"):
+        erasure_log.read(log, pytest.fail)
+
+
+def test_log_in_utf16_is_named_and_kept(tmp_path):
+    log = tmp_path / "log"
+    data = erasure_log.encode(export(0, 3, 2)).decode().encode("utf-16")
+    log.write_bytes(data)
+    with pytest.raises(BackupError, match="Save it as UTF-8"):
+        erasure_log.read(log, pytest.fail)
+    with pytest.raises(BackupError, match="Save it as UTF-8"):
+        written(log, export(3, 5))
+    assert log.read_bytes() == data
