@@ -12,10 +12,11 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import IO, Any, Final, TypeVar, cast
 
 from statehouse._shared.extras import requires_extra
+from statehouse._shared.threads import interruptibly
 
 _URL: Final = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)/(?P<key>[^@?#]*[^@?#/])")
 _PART_BYTES: Final = 32 * 1024 * 1024
@@ -64,26 +65,27 @@ class Bucket:
 
     def __init__(self, url: str, connect: Callable[[timedelta, bool], Any]) -> None:
         self.url = url
-        self._first = connect(_SMALL_TIMEOUT, False)
-        self._small = connect(_SMALL_TIMEOUT, True)
-        self.large = connect(_LARGE_TIMEOUT, True)
+        self._connect = cache(connect)
+        self.large = self._connect(_LARGE_TIMEOUT, True)
         self._has_answered = False
+
+    def without_long_retries(self) -> Bucket:
+        """Return this bucket with clients that report a failure instead of waiting it out."""
+        return Bucket(self.url, lambda timeout, _: self._connect(timeout, False))
 
     def request(self, send: Callable[[Any], Result], size_bytes: int = 0) -> Result:
         """Call `send` with the client that suits a request of this size."""
-        if size_bytes > _SMALL_BYTES_MAX:
-            return send(self.large)
-        if self._has_answered:
-            return send(self._small)
-        # A wrong endpoint must fail within seconds, and not after minutes of retries.
-        self._has_answered = True
-        try:
-            return send(self._first)
-        except Exception as error:
-            self._has_answered = "error sending request" not in str(error)
-            if not _BUSY.search(str(error)):
-                raise
-        return send(self._small)
+        timeout = _LARGE_TIMEOUT if size_bytes > _SMALL_BYTES_MAX else _SMALL_TIMEOUT
+        if not self._has_answered:
+            # A wrong endpoint must fail within seconds, and not after minutes of retries.
+            self._has_answered = True
+            try:
+                return interruptibly(send, self._connect(timeout, False))
+            except Exception as error:
+                self._has_answered = "error sending request" not in str(error)
+                if not _BUSY.search(str(error)):
+                    raise
+        return interruptibly(send, self._connect(timeout, True))
 
 
 def _connect(url: str, timeout: timedelta, is_patient: bool) -> Any:
@@ -151,6 +153,10 @@ class ObjectPath:
         """Return the object with this name, taking this path as a directory."""
         return ObjectPath(self._bucket, f"{self._key}/{name}")
 
+    def without_long_retries(self) -> ObjectPath:
+        """Return this path for a caller that repeats a failed request itself."""
+        return ObjectPath(self._bucket.without_long_retries(), self._key)
+
     def list_names(self) -> list[str]:
         """Return the names of the objects under this path."""
         with _redact_errors(f"cannot list {self}", "s3:ListBucket"):
@@ -203,7 +209,7 @@ class ObjectPath:
         if exists is None:
             self._reserve()
         with _redact_errors(f"cannot complete the upload of {self}", _WRITE):
-            writer.close()
+            interruptibly(writer.close)
         # With write-only credentials, the store's acknowledgement is all there is.
         with suppress(AccessDeniedError), self.open() as file:
             file.seek(upload.size_bytes - len(upload.tail))
@@ -281,7 +287,7 @@ class _Upload(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         with _redact_errors(f"cannot upload {self._url}", _WRITE):
-            self._writer.write(bytes(data))
+            interruptibly(self._writer.write, bytes(data))
         self.size_bytes += len(data)
         self.tail = (self.tail + bytes(data[-_TAIL_BYTES:]))[-_TAIL_BYTES:]
         return len(data)

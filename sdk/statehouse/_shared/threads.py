@@ -1,7 +1,8 @@
-"""Keeps blocking calls out of an event loop's thread."""
+"""Keeps blocking calls out of an event loop's thread, and out of the way of Ctrl-C."""
 
 import asyncio
 import contextvars
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
@@ -36,6 +37,21 @@ def wait_for_thread(function: Callable[[*Arguments], Result], *arguments: *Argum
     completed: SimpleQueue[Future[Result]] = SimpleQueue()
     _start(function, *arguments).add_done_callback(completed.put)
     return completed.get().result()
+
+
+def interruptibly(function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    """Call native code that Ctrl-C cannot interrupt. After a KeyboardInterrupt, it is abandoned."""
+    outcome: Future[Result] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function(*arguments))
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    # Not an executor's thread, for which the interpreter would wait at its exit.
+    threading.Thread(target=run, name="statehouse-worker", daemon=True).start()
+    return outcome.result()
 
 
 def _start(function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Future[Result]:

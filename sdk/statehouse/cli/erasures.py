@@ -109,6 +109,8 @@ def _export_after(settings: Settings, cluster_id: str, after: int) -> ErasureExp
 
 
 def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
+    if isinstance(log, ObjectPath):
+        log = log.without_long_retries()  # This loop retries, and says why the log is behind.
     written_at_s, last_error = time.monotonic(), ""
     check_at_s = written_at_s + _CHECK_INTERVAL_S
     had_name = _has_name(log)

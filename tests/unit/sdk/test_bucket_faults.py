@@ -2,6 +2,10 @@
 
 import json
 import os
+import signal
+import socket
+import subprocess
+import sys
 import threading
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,6 +14,11 @@ from urllib.parse import unquote
 import pytest
 from statehouse._shared import object_store
 from statehouse._shared.object_store import AccessDeniedError, ObjectPath, ObjectStoreError
+from statehouse.testing import Server
+from statehouse_platform import IS_POSIX
+
+from statehouse import Statehouse
+from tests.helpers.waiting import eventually
 
 FIRST_REQUESTS = 11
 """obstore's default, with which the first request is tried."""
@@ -117,3 +126,66 @@ def test_keys_that_cannot_read_store_a_backup_and_replace_none(bucket, may_repla
             upload(f"gs://backups/{name}", b"second")
     assert bucket.objects["/backups/a"] == b"first"
     assert bucket.objects["/backups/by-other-keys"] == b"old"
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("size_bytes", [1, 2 * 1024 * 1024])
+def test_wrong_endpoint_is_not_retried_for_minutes(bucket, monkeypatch, size_bytes):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("AWS_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        with pytest.raises(ObjectStoreError, match="error sending request"):
+            ObjectPath.from_url("s3://backups/a").write_bytes(bytes(size_bytes))
+
+
+@pytest.fixture(scope="module")
+def server():
+    """The log covers all namespaces, so other tests' erasures must not be in it."""
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture
+def start(server):
+    """Start a command in its own process, which a signal can reach."""
+    processes = []
+
+    def started(*words):
+        command = [sys.executable, "-m", "statehouse.cli", "--url", server.url, *words]
+        processes.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        return processes[-1]
+
+    yield started
+    for process in processes:
+        process.kill()
+        process.communicate()
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not IS_POSIX, reason="sends SIGINT")
+@pytest.mark.parametrize(
+    ("words", "answered_requests"),
+    [(["erasures", "--follow"], 0), (["backup"], 3)],
+    ids=["small request", "upload"],
+)
+def test_ctrl_c_stops_a_command_that_waits_for_the_bucket(bucket, start, words, answered_requests):
+    bucket.faults = [None] * answered_requests + ["silence"]
+    process = start(*words, "s3://backups/a")
+    eventually(lambda: not bucket.faults)
+    process.send_signal(signal.SIGINT)
+    assert process.wait(10) == 130
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(60)
+def test_follower_reports_a_busy_bucket_within_seconds_and_catches_up(bucket, start, server):
+    process = start("erasures", "--follow", "s3://backups/log")
+    eventually(lambda: bucket.objects)
+    bucket.faults = [503] * 1000
+    with Statehouse(server.url) as client:
+        client.put("busy-bucket", "message", "private")
+        client.erase("busy-bucket", everything=True, reason="request 7", timeout=0)
+    assert "not exported, retrying" in process.stderr.readline()
+    bucket.faults = []
+    eventually(lambda: any(b"busy-bucket" in data for data in list(bucket.objects.values())))
