@@ -1,5 +1,6 @@
 """`threads --assign-users`: takes the users of stored threads from their state or from a file."""
 
+import os
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -65,7 +66,8 @@ def assign_users(
     """Preview and assign the users of the threads that match the filters."""
     try:
         is_file = field_or_file.lower().endswith(".csv")
-        user_source = UserTable.read(Path(field_or_file)) if is_file else UserField(field_or_file)
+        path = Path(os.path.expanduser(field_or_file))
+        user_source = UserTable.read(path) if is_file else UserField(field_or_file)
     except InvalidRequestError as error:
         raise click.UsageError(str(error)) from None
     if not is_file:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -81,11 +82,11 @@ def init(nodes: tuple[str, ...], port: int, directory: Path, days: int) -> None:
         from statehouse._shared.ca import CertificateAuthority
 
         CertificateAuthority.create(directory, hosts, port, _now(), days)
-    first = next(iter(hosts))
+    first, credentials = next(iter(hosts)), shlex.quote(str(directory / "admin.toml"))
     output.line(
         f"Copy each node's directory to its host, for example {directory / first}, and run\n"
         f"  statehoused --certs-dir {first} ...\n"
-        f"Clients need one file:\n  export STATEHOUSE_CREDENTIALS={directory / 'admin.toml'}\n"
+        f"Clients need one file:\n  export STATEHOUSE_CREDENTIALS={credentials}\n"
         f"Do not copy {directory / 'ca.key'} to the nodes."
     )
 

@@ -257,7 +257,8 @@ async def export_customer(
         }
         request = AccessRequest.of(_request(customer), _counts(accept or {}))
     now = datetime.max.replace(tzinfo=UTC)  # Only an age in the filter would use it.
-    report = await export(client, request, Path(file), now, _ignore_progress)
+    path = Path(os.path.expanduser(file))
+    report = await export(client, request, path, now, _ignore_progress)
     if report.problems:
         raise ExportIncompleteError(report)
     return report

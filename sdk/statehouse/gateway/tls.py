@@ -48,7 +48,8 @@ class ServingCertificate:
 
     def _load(self, file_states: list[tuple[int, int, int]]) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        pem = text_files.read_text(self._files[0])
+        # OpenSSL reads the files itself, but would not say that one has the wrong encoding.
+        pem, _ = map(text_files.read_text, self._files)
         # Without a password, OpenSSL would prompt for that of an encrypted key.
         context.load_cert_chain(*self._files, password=b"")
         self._current, self._pem, self._loaded_states = context, pem, file_states

@@ -79,7 +79,7 @@ class LocalCluster:
         if data == "":
             raise ClusterError("data is empty: pass a directory, or None for a temporary one")
         self._temporary = data is None
-        self.directory = Path(data or tempfile.mkdtemp(prefix="statehouse-")).resolve()
+        self.directory = Path(data or tempfile.mkdtemp(prefix="statehouse-")).expanduser().resolve()
         self._layout_path = self.directory / LAYOUT
         layout = _read_layout(self._layout_path)
         for name, requested in (("nodes", nodes), ("base_port", base_port)):

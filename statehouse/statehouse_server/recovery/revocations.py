@@ -7,6 +7,8 @@ told about each one.
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from statehouse._shared.suggestions import cluster_command
+
 from statehouse_server.core import access
 from statehouse_server.core.access import ADMIN, AccessRecord, Revocation, Role, Token, User
 from statehouse_server.core.model import Rejected
@@ -62,8 +64,9 @@ def repeat_revocations(
     if recovery_admin:
         warn(
             f"Your admin credentials may be rejected now, so the admin {recovery_admin} was added. "
-            "Nobody has credentials for it yet. To get back in, run `statehousectl cert user "
-            f"{recovery_admin}` or, if the node accepts only tokens, `statehousectl cert admin`. "
+            "Nobody has credentials for it yet. To get back in, run "
+            f"`{cluster_command('cert user', recovery_admin)}` or, if the node accepts only "
+            "tokens, `statehousectl cert admin`. "
             f"Delete {recovery_admin} once you have access."
         )
 

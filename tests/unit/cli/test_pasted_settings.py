@@ -120,6 +120,7 @@ def test_tilde_is_the_home_directory(certs, tmp_path, ctl, client, monkeypatch):
     assert ctl("dump", "scout", "--output=~/dump.json").code == 0
     assert ctl("load", "copy", "~/dump.json").code == 0
     assert ctl("put", "scout", "file", "--bytes-file=~/dump.json").code == 0
+    assert str(tmp_path / "users.csv") in ctl("threads", "--assign-users=~/users.csv").err
 
 
 def test_node_does_not_start_empty_beside_its_data_in_a_folder_named_tilde(tmp_path, monkeypatch):

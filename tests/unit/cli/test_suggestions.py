@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import statehouse_server
 from statehouse._shared.suggestions import Target
 
 import statehouse
@@ -59,7 +60,8 @@ def test_client_suggests_the_url_that_it_was_given(client, server, monkeypatch):
 
 def test_no_message_puts_a_value_into_a_command_by_itself():
     found = []
-    for path in Path(statehouse.__file__).parent.rglob("*.py"):
+    packages = [Path(package.__file__).parent for package in (statehouse, statehouse_server)]
+    for path in [path for package in packages for path in package.rglob("*.py")]:
         text = path.read_text("utf-8")
         if "statehousectl " in text:
             formatted = [n for n in ast.walk(ast.parse(text)) if isinstance(n, ast.JoinedStr)]

@@ -8,7 +8,7 @@ import pytest
 from statehouse.gateway.health import HealthCheck
 from statehouse.gateway.tls import ServingCertificate
 
-from statehouse import UnavailableError
+from statehouse import InvalidRequestError, UnavailableError
 from tests.helpers.certificates import CertificateAuthority
 
 
@@ -38,3 +38,16 @@ def test_new_files_are_served_once_they_match(tmp_path):
     files[1].write_bytes(new.key)
     assert served(certificate, authority) == new.certificate
     asyncio.run(health.require_ready())
+
+
+@pytest.mark.parametrize("name", ["node.crt", "node.key"])
+def test_file_from_windows_is_served_or_its_encoding_is_named(tmp_path, name):
+    authority = CertificateAuthority(tmp_path)
+    pair = authority.make("user/web")
+    directory = authority.store("web", pair)
+    files, text = (directory / "node.crt", directory / "node.key"), (directory / name).read_text()
+    (directory / name).write_text(text, "utf-8-sig", newline="\r\n")
+    assert served(ServingCertificate(*files, pytest.fail), authority) == pair.certificate
+    (directory / name).write_text(text, "utf-16", newline="\r\n")
+    with pytest.raises(InvalidRequestError, match=f"{name} is not UTF-8"):
+        ServingCertificate(*files, pytest.fail)

@@ -167,3 +167,11 @@ def test_synchronous_calls_retry_conflicts_and_stream_without_an_event_loop(stat
 
     assert Clients(statehouse).run(use) == [10, 11]
     assert values_read == [0, 10]
+
+
+def test_head_file_may_be_in_the_home_directory_and_have_a_byte_order_mark(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    file, head = tmp_path / "head.json", Head(7, b"7" * 32)
+    HeadFile("~/head.json").advance(head)
+    file.write_text(file.read_text(), "utf-8-sig")
+    assert HeadFile("~/head.json").head == head
