@@ -4,8 +4,12 @@ import math
 from decimal import Decimal, DecimalException
 from typing import Final
 
+import msgspec
+
 _SPELLING_CHARS_MAX: Final = 1100
 """No double has more digits, even when it is written out in full."""
+_shortest_spelling: Final = msgspec.json.Encoder().encode
+"""Several times as fast as `repr`, which matters for a value that holds many numbers."""
 
 
 class InexactNumberError(ValueError):
@@ -19,7 +23,7 @@ def exact_float(text: str) -> float:
     is its shortest spelling, or agrees with its exact value up to the last digit that it gives.
     """
     number = float(text)
-    if repr(number) == text or _is_spelling_of(number, text):
+    if _shortest_spelling(number) == text.encode() or _is_spelling_of(number, text):
         return number
     raise InexactNumberError(
         f"the number {text:.40} would be stored as {number}; send it as a string"
