@@ -56,6 +56,8 @@ async def test_claude(client):
         ("completed", None, 40),
         ("failed", "API Error: 529", None),
     ]
+    (tokens,) = (await find_runs(client))[0].to_dict()["tokens"]
+    assert (tokens["input_tokens"], tokens["cache_read_tokens"]) == (1000, None)
 
 
 async def test_google_adk(client):

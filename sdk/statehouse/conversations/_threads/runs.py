@@ -104,7 +104,7 @@ class RunSummary:
         `tokens` is a list there, so that a table has the same columns whichever models were used.
         """
         tokens = [
-            {"model": model or None, **usage.to_dict()}
+            {"model": model or None, **_usage_dict(usage)}
             for model, usage in (self.tokens or {}).items()
         ]
         calls = self.tool_calls
@@ -126,6 +126,14 @@ class RunSummary:
             "output_tokens": self.output_tokens,
             "tool_calls": None if calls is None else [call._asdict() for call in calls],
         }
+
+
+def _usage_dict(usage: TokenUsage) -> dict[str, Any]:
+    # A provider that does not report its cache cannot be told from one that reports 0.
+    return usage.to_dict() | {
+        "cache_read_tokens": usage.cache_read_tokens or None,
+        "cache_write_tokens": usage.cache_write_tokens or None,
+    }
 
 
 @for_both_clients
