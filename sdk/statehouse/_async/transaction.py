@@ -301,12 +301,12 @@ class AsyncTransaction(BaseTransaction):
 
     async def __aenter__(self) -> Self:
         if self._is_applications:
-            self._outside_reads().enter(self._session.config)
+            self._follow(self._session.config)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        if self._outside is not None:
-            self._outside.leave()
+        if self._followed is not None:
+            self._stop_following()
         if error is not None:
             self._abort_on_error()
         elif self._is_unfinished():

@@ -16,7 +16,7 @@ from statehouse._wire import commits
 from statehouse.config import ClientConfig
 from statehouse.models.state import StateResult
 
-blocks: Final[ContextVar[tuple["OutsideReads", ...]]] = ContextVar("transactions", default=())
+blocks: Final[ContextVar[tuple["Block", ...]]] = ContextVar("transactions", default=())
 """The blocks that the current code runs in, or was started by. Some may have ended."""
 
 Agent = tuple[str, str]
@@ -50,29 +50,40 @@ class Span(NamedTuple):
         return is_inside and key.startswith(self.prefix)
 
 
-class OutsideReads:
-    """The reads of one transaction. `client` identifies the client while its block runs."""
+class Block:
+    """The base class of a transaction, which follows one client's reads while its block runs."""
 
-    __slots__ = ("_erasures", "_keys", "_overwritten", "_spans", "client")
+    _followed: ClientConfig | None = None
+    """Identifies that client. None outside the block, also in contexts that have inherited it."""
+    _outside: "OutsideReads | None" = None
+    """Created at the first such read, which most blocks never make."""
+
+    def _follow(self, client: ClientConfig) -> None:
+        self._followed = client
+        blocks.set((*blocks.get(), self))
+
+    def _stop_following(self) -> None:
+        self._followed = None
+        entered = blocks.get()
+        blocks.set(() if entered == (self,) else tuple(b for b in entered if b._followed))
+
+    def _outside_reads(self) -> "OutsideReads":
+        # In one step, because threads that the block has started may read at the same time.
+        reads: OutsideReads = self._outside or vars(self).setdefault("_outside", OutsideReads())
+        return reads
+
+
+class OutsideReads:
+    """The reads of one transaction."""
+
+    __slots__ = ("_erasures", "_keys", "_overwritten", "_spans")
 
     def __init__(self) -> None:
-        self.client: ClientConfig | None = None
         self._keys: dict[bytes, _Seen] = {}
         self._spans: dict[Agent, list[Span]] = {}
         self._overwritten: list[bytes] = []
         self._erasures: list[tuple[state.Operation, int]] = []
         """The block's own erasures and removals, each with its commit_ts."""
-
-    def enter(self, client: ClientConfig) -> None:
-        """Begin to follow the reads that this client makes in the current context."""
-        self.client = client
-        blocks.set((*blocks.get(), self))
-
-    def leave(self) -> None:
-        """Stop following, in every context that has inherited the block."""
-        self.client = None
-        entered = blocks.get()
-        blocks.set(() if entered == (self,) else tuple(filter(_is_open, entered)))
 
     def note_records(self, agent: Agent, records: Iterable[StateResult]) -> None:
         """Record the reads of single keys. The first read of a key counts."""
@@ -87,7 +98,7 @@ class OutsideReads:
 
     def note_overwrite(self, address: bytes) -> None:
         """Record that the transaction puts or deletes a key."""
-        if (self._keys or self._spans) and self._seen(address) is not None:
+        if self._seen(address) is not None:
             self._overwritten.append(address)
 
     def note_own_commit(
@@ -111,11 +122,6 @@ class OutsideReads:
         builds_on_value = action in (state.ACTION_ADD, state.ACTION_ATTACH)
         if not builds_on_value or seen.version is None or written.version == seen.version + 1:
             self._keys[address] = written
-
-    @property
-    def has_conditions(self) -> bool:
-        """Whether the transaction puts or deletes a key that was read outside it."""
-        return bool(self._overwritten)
 
     def conditions(self) -> Iterator[bytes]:
         """Yield the preconditions that the transaction's commit needs."""
@@ -149,9 +155,8 @@ def _erases(operation: state.Operation, address: bytes) -> bool:
 
 def note_records(client: ClientConfig, agent: Agent, records: Sequence[StateResult]) -> None:
     """Tell the current blocks of a client that it has read the present value of some keys."""
-    for block in blocks.get():
-        if block.client is client:
-            block.note_records(agent, records)
+    for reads in _following(client):
+        reads.note_records(agent, records)
 
 
 def note_scan(
@@ -167,9 +172,8 @@ def note_scan(
         return
     last = (min if page.reverse else max)(versions) if is_cut else ""
     span = Span(request.prefix, page.after, last, page.reverse, served_at, versions)
-    for block in blocks.get():
-        if block.client is client:
-            block.note_span((request.namespace, request.agent_id), span)
+    for reads in _following(client):
+        reads.note_span((request.namespace, request.agent_id), span)
 
 
 def versions_of(records: Iterable[StateResult]) -> dict[str, int]:
@@ -194,11 +198,11 @@ def note_commit(
     client: ClientConfig, operations: Sequence[bytes], response: state.CommitResponse
 ) -> None:
     """Tell the current blocks of a client that it has committed these encoded operations."""
-    for block in blocks.get():
-        if block.client is client and not response.duplicate:
+    for reads in _following(client):
+        if not response.duplicate:
             request = state.CommitRequest.FromString(b"".join(operations))
-            block.note_own_commit(request.operations, response)
+            reads.note_own_commit(request.operations, response)
 
 
-def _is_open(block: OutsideReads) -> bool:
-    return block.client is not None
+def _following(client: ClientConfig) -> list[OutsideReads]:
+    return [block._outside_reads() for block in blocks.get() if block._followed is client]
