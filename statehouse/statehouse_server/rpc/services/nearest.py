@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 _BATCH_BYTES: Final = 192 * 1024
 """Vectors are scored when so many bytes of them wait, or `_BATCH_RECORDS` records."""
 _BATCH_RECORDS: Final = 256
+_THROTTLE_AFTER_S: Final = 0.05
+"""Earlier than other reads, because many new workers search at once, as after a deployment."""
 _GROUPS_MAX: Final = 8
 """Groups of unranked keys in a response."""
 _TESTED_VALUE_BYTES_MAX: Final = 64 * 1024
@@ -91,7 +93,9 @@ class NearestSearches:
             at = reads.resolve(view, request, "at", LabelScope(*names))
             parts = ranking.run(view.scan_all(*names, request.prefix, at))
             size = NearestResponse.ByteSize
-            messages = reads.stream_verified(view, request, [request], parts, size, build)
+            messages = reads.stream_verified(
+                view, request, [request], parts, size, build, throttle_after_s=_THROTTLE_AFTER_S
+            )
             async with aclosing(messages):
                 async for message in messages:
                     yield message

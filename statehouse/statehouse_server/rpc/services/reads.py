@@ -17,7 +17,12 @@ from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure import streaming
 from statehouse_server.rpc.backpressure.admission import Admission
-from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S, TURN_S, Pacer
+from statehouse_server.rpc.backpressure.scheduler import (
+    KEEPALIVE_INTERVAL_S,
+    THROTTLE_AFTER_S,
+    TURN_S,
+    Pacer,
+)
 from statehouse_server.rpc.services import point_reads, point_resolution
 from statehouse_server.rpc.services.point_reads import is_stale
 
@@ -222,12 +227,17 @@ class Reads:
         rows: Iterable[Row | Pause],
         size: Callable[[Row], int],
         build: Callable[[list[Row]], Message],
+        *,
+        throttle_after_s: float = THROTTLE_AFTER_S,
     ) -> AsyncGenerator[bytes, None]:
         """Like `stream`, after verifying the queried agents if the request asks for that."""
         async with aclosing(self._verify_agents(view, request, queries)) as steps:
             async for _ in steps:
                 yield build([]).SerializeToString()
-        async with aclosing(self.stream(rows, size, build)) as messages:
+        messages = streaming.messages(
+            self.pacer, rows, size, build, throttle_after_s=throttle_after_s
+        )
+        async with aclosing(messages):
             async for message in messages:
                 yield message
 
