@@ -86,7 +86,8 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
     message.txn_id = event.txn_id
     message.hash = event.hash
     message.user = event.body.user
-    message.omitted_count = event.omitted_count
+    if event.omitted_count:
+        message.omitted_count = event.omitted_count
     for operation in event.operations:
         fill_event_operation(message.operations.add(), operation)
     for operation_message, salt in zip(message.operations, event.salts, strict=False):
