@@ -179,9 +179,10 @@ def test_embedded_program_goes_on_after_its_logs_were_deleted(tmp_path):
         first_node = node_pid(directory)
         delete(directory)
         client.put("bot", "after", 1)
-        assert node_pid(directory) != first_node
+        # The old node may still have taken that write, if it came between two of its checks.
+        eventually(lambda: SAVED in (directory / "local" / "node.log").read_text())
         assert_keys(client, ["before", "after"])
-    assert SAVED in (directory / "local" / "node.log").read_text()
+        assert node_pid(directory) != first_node
 
 
 @pytest.mark.extended

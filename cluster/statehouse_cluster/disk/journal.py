@@ -193,7 +193,7 @@ class Journal:
         segment = self._segments[-1]
         is_full = segment.size_bytes >= self._segment_bytes and len(segment) > 0
         # Closing a deleted segment would discard its entries, and hide that it was emptied.
-        if is_full or time.monotonic() >= self._presence_check_due_at:
+        if is_full or self._is_presence_check_due():
             self._check_presence(segment, is_full=is_full)
         with self._disk():
             if is_full:
@@ -337,12 +337,19 @@ class Journal:
     def _flushed_index(self) -> int:
         return self.last_index - len(self._pending)
 
+    def _is_presence_check_due(self) -> bool:
+        if not self.presence_check_interval_s:
+            return True  # The simulation must read no real clock.
+        if (now := time.monotonic()) < self._presence_check_due_at:
+            return False
+        self._presence_check_due_at = now + self.presence_check_interval_s
+        return True
+
     def _check_presence(self, segment: Segment, *, is_full: bool) -> None:
         is_lost = segment.presence(self._files) is not Presence.INTACT
         is_lost = is_lost or (is_full and segment.has_lost_header(self._files))
         if is_lost and not self.is_temporary:
             raise FileLostError(segment.path)
-        self._presence_check_due_at = time.monotonic() + self.presence_check_interval_s
 
     def _segment_of(self, index: int) -> Segment:
         last = self._segments[-1]

@@ -110,7 +110,7 @@ def test_invalid_file_is_rejected(ctl, tmp_path, corrupt, message):
 def test_backup_file_gets_a_hint(ctl, tmp_path):
     (tmp_path / "backup").write_bytes(bytes(range(256)))
     assert (
-        "to check a backup, use `backup verify`"
+        "To check a backup, use `backup verify`"
         in ctl("verify", "--file", str(tmp_path / "backup")).err
     )
 

@@ -16,6 +16,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from markupsafe import escape
 from starlette.requests import Request
+from statehouse._shared.suggestions import Target
 from statehouse._text_matching import Phrase, as_read, letters_and_digits, normalize, words_in
 from statehouse.console import budget, formatting, request_context
 from statehouse.console.highlighting import highlighted, word_diff
@@ -111,7 +112,8 @@ def test_a_page_is_rendered_off_the_event_loop_and_within_a_budget(monkeypatch):
     template = request_context.TEMPLATES.from_string("{{ thread() }} {{ markdown('*a*') }}")
     monkeypatch.setattr(request_context.TEMPLATES, "get_template", lambda _: template)
     monkeypatch.setattr(budget, "PAGE_STEPS_MAX", 0)
-    console = SimpleNamespace(now=lambda: None, read_only=False, nodes=None)
+    client = SimpleNamespace(tooling=SimpleNamespace(target=Target()))
+    console = SimpleNamespace(now=lambda: None, read_only=False, nodes=None, client=client)
     request = Request({"type": "http", "path": "/", "query_string": b"ns=a", "headers": []})
     context = request_context.RequestContext(console, request)
     html = asyncio.run(context.render("page.html", thread=threading.get_ident))
@@ -177,7 +179,15 @@ def test_accents_are_sorted_a_few_at_a_time(monkeypatch, function, accents):
 # -- Regular expressions, whose work no count of Python's lines shows
 
 PACKAGES = ("console", "conversations", "provenance", "integrations.langgraph._decoder")
-ANCHORED = ("_EMBEDDED_IMAGE", "_UNINDEXED_NAME", "_COMMIT", "_UUID", "_SEND_PATH", "_FIELD_LABEL")
+ANCHORED = (
+    "_EMBEDDED_IMAGE",
+    "_UNINDEXED_NAME",
+    "_COMMIT",
+    "_UUID",
+    "_SEND_PATH",
+    "_FIELD_LABEL",
+    "_ERROR_TYPE",
+)
 """The patterns that are only tried at the start of a text."""
 
 

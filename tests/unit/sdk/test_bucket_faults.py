@@ -153,7 +153,12 @@ def start(server):
 
     def started(*words):
         command = [sys.executable, "-m", "statehouse.cli", "--url", server.url, *words]
-        processes.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        # A shell's background job ignores SIGINT, and so would its children.
+        previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            processes.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        finally:
+            signal.signal(signal.SIGINT, previous)
         return processes[-1]
 
     yield started

@@ -171,10 +171,19 @@ class TestYields:
         last = sparse_view.commit_ts
         assert self.yields(sparse_view.diff("default", "a", last, "a", 0)) == (3, 1)
         midpoint_ts = self.ROWS
+        # No commit lies between the two, so no key is visited.
         assert self.yields(sparse_view.diff("default", "a", midpoint_ts, "a", midpoint_ts)) == (
-            3,
+            0,
             0,
         )
+
+    def test_over_keys_that_were_written_again_with_equal_values(self, writer):
+        store = MemoryStore()
+        for _ in range(2):
+            commits = [writer.submit(write(f"k{number}", b"1")) for number in range(self.ROWS)]
+            store.apply(entry_body(*commits))
+        pauses, rows = self.yields(store.view().diff("default", "a", self.ROWS, "a", 2 * self.ROWS))
+        assert (pauses >= 3, rows) == (True, 0)
 
     def test_over_versions_that_resolve_no_field(self, writer):
         store = MemoryStore()
