@@ -852,7 +852,10 @@ def test_the_transcript_of_the_erasure_page(ctl, client):
     _, *steps = transcript.split("$ statehousectl forget ")
     for step, code in zip(steps, (1, 0), strict=True):
         command, _, expected = step.partition("\n")
-        assert ctl(*shlex.split(command), code=code).strip() == expected.strip()
+        # The page assumes the default cluster and namespace.
+        printed = ctl(*shlex.split(command), code=code).strip()
+        target = client.tooling.target.command("threads")
+        assert printed == expected.strip().replace("statehousectl threads", target)
 
 
 @pytest.mark.extended

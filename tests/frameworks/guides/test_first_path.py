@@ -64,7 +64,8 @@ def run_on_a_terminal(transcript, *options, answer=lambda _: "y"):
         except BaseException:
             process.kill()  # It would wait for an answer forever.
             raise
-    check_output(shown, screen)
+    # Pages assume the default namespace, which a suggested command does not name.
+    check_output(shown, re.sub(r" --namespace test-\w+", "", screen))
     return process.returncode
 
 

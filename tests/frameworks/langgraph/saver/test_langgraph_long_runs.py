@@ -177,7 +177,7 @@ def test_a_repeated_import_stores_each_item_once(statehouse, tmp_path):
 @contextmanager
 def downloaded_chunks():
     """Collect the size of each chunk of the log that a client receives."""
-    sizes, result_of = [], decode.result_of
+    sizes, result_of, encoded_result_of = [], decode.result_of, decode.encoded_result_of
 
     def recording(*arguments):
         result = result_of(*arguments)
@@ -185,7 +185,13 @@ def downloaded_chunks():
             sizes.append(len(result.value or b""))
         return result
 
-    with patch.object(decode, "result_of", recording):
+    def recording_encoded(make_result, record, served_at):
+        data = record.value.raw or record.value.json  # Without any, it calls `result_of`.
+        if data and record.key.startswith(f"{CHANNELS}/log/"):
+            sizes.append(len(data))
+        return encoded_result_of(make_result, record, served_at)
+
+    with patch.multiple(decode, result_of=recording, encoded_result_of=recording_encoded):
         yield sizes
 
 
