@@ -1,7 +1,8 @@
 """Chooses what the performance page shows of the saved results. `--show` prints all of them.
 
 A section's excerpt always has every comparison with another system, so that no loss can be left
-out. Its other rows appear only if `FIGURES` or `GRIDS` has a pattern for their names.
+out. Its other rows appear only if `FIGURES` or `GRIDS` has a pattern for their names. Earlier
+releases get no column, because the docs describe the current one.
 """
 
 import re
@@ -45,7 +46,7 @@ def excerpt(reports: Mapping[str, Report]) -> str:
     for section, report in reports.items():
         for row in report.rows:
             if _is_chosen(FIGURES, section, row):
-                compared_rows.append(row)
+                compared_rows.append(row.without_releases())
             elif row.peers:
                 compared_rows.append(row.beside_peers())
             elif _is_chosen(GRIDS, section, row):

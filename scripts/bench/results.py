@@ -1,6 +1,7 @@
 """The results of a section, and their file format."""
 
 import json
+import re
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
@@ -9,6 +10,8 @@ from typing import Any, Final, Self
 STATEHOUSE: Final = "Statehouse"
 OTHER_SYSTEMS: Final = ("etcd", "PostgreSQL", "SQLite")
 """A column whose name starts with one of these is a peer; others are variants of Statehouse."""
+RELEASE_COLUMN: Final = re.compile(rf"{STATEHOUSE} \d+\.\d+\.\d+")
+"""The name of a column that has an earlier release."""
 MACHINE_STATE: Final = "Machine at the start"
 BUSY: Final = "busy"
 
@@ -62,6 +65,11 @@ class Row:
         columns = [next(iter(self.samples)), *self.peers]
         samples = {column: self.samples[column] for column in columns}
         return replace(self, samples=samples)
+
+    def without_releases(self) -> Self:
+        """Return the row without the columns of earlier releases."""
+        columns = [column for column in self.samples if not RELEASE_COLUMN.fullmatch(column)]
+        return replace(self, samples={column: self.samples[column] for column in columns})
 
     def ratios(self, column: str) -> list[float]:
         """Return the subject's ratio to a column within each round."""

@@ -86,6 +86,14 @@ def test_a_chosen_row_keeps_its_variants_and_shows_no_target():
     assert _table_cells(table) == [["page", "2 ms", "2 ms, 1x"]]
 
 
+def test_only_the_full_results_show_an_earlier_release():
+    samples = {"Statehouse": [1], "Statehouse 0.15.0": [4], "Statehouse among 100": [2]}
+    report = _report(Row("search", "ms", samples))
+    table, _ = excerpts.excerpt({"first_search": report}).split("\n\n")
+    assert _table_cells(table) == [["search", "1 ms", "2 ms, 0.500x"]]
+    assert "Statehouse 0.15.0" in tables.section(report)
+
+
 def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
     def count(name, first, second):
         values, totals = {"Seed 1": [first], "Seed 2": [second]}, {"Seed 1": 4, "Seed 2": 6}
