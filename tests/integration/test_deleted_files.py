@@ -5,9 +5,11 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 from pathlib import Path
 
 import pytest
+from statehouse_cluster.restart_check import SEGMENT_CHECK_INTERVAL_S
 from statehouse_server.recovery import force_new_cluster
 
 from statehouse import Statehouse, StatehouseError
@@ -44,12 +46,13 @@ def recover(source: Path, target: Path, *options: str) -> subprocess.CompletedPr
 
 
 def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_cluster, tmp_path):
-    cluster, acknowledged = fresh_cluster(), []
+    cluster, acknowledged, began_at = fresh_cluster(), [], []
 
     def write() -> None:
         with cluster.client(timeout=3) as client, pytest.raises(StatehouseError):  # noqa: PT012
             while True:
                 key = f"key-{len(acknowledged)}"
+                began_at.append(time.monotonic())
                 client.put("bot", key, 1)
                 acknowledged.append(key)
 
@@ -59,12 +62,12 @@ def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_c
     eventually(lambda: len(acknowledged) > 50, timeout_s=WAIT_S)
     for node in cluster.nodes:
         delete(node.data)
-    count_at_deletion = len(acknowledged)
+    check_due_at = time.monotonic() + SEGMENT_CHECK_INTERVAL_S
     for node in cluster.nodes:
         assert node.wait_for_exit(WAIT_S)
         assert SAVED in node.log.read_text()
     writer.join(WAIT_S)
-    assert len(acknowledged) <= count_at_deletion + 1, "only the commit in flight may succeed"
+    assert began_at[len(acknowledged) - 1] < check_due_at, "a commit passed a check that was due"
 
     def end_of_state(node) -> tuple[int, int]:
         survivor = force_new_cluster.examine(node.data, without_log=True)
@@ -180,7 +183,8 @@ def test_embedded_program_goes_on_after_its_logs_were_deleted(tmp_path):
         delete(directory)
         client.put("bot", "after", 1)
         # The old node may still have taken that write, if it came between two of its checks.
-        eventually(lambda: SAVED in (directory / "local" / "node.log").read_text())
+        log = directory / "local" / "node.log"
+        eventually(lambda: log.exists() and SAVED in log.read_text(), timeout_s=WAIT_S)
         assert_keys(client, ["before", "after"])
         assert node_pid(directory) != first_node
 
