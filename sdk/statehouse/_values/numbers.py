@@ -21,6 +21,7 @@ def exact_float(text: str) -> float:
 
     Programs print a double in many ways: 0.1 is also 0.100 and 0.10000000000000001. Each of them
     is its shortest spelling, or agrees with its exact value up to the last digit that it gives.
+    That digit may be rounded either way, as Java 17 does.
     """
     number = float(text)
     if _shortest_spelling(number) == text.encode() or _is_spelling_of(number, text):

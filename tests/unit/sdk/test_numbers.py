@@ -40,6 +40,10 @@ def test_spellings_of_java_and_of_people_are_accepted(text):
     assert parse_json(text) == encoding.decode(text.encode(), object) == float(text)
 
 
+def test_last_digit_that_java_17_rounds_the_other_way_is_accepted():
+    assert parse_json("2.9447926461305873E25") == 2.9447926461305874e25
+
+
 def test_every_format_of_printf_that_keeps_a_double_is_accepted():
     source = random.Random(1)
     doubles = [struct.unpack("d", source.randbytes(8))[0] for _ in range(500)]
