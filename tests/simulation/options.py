@@ -91,7 +91,7 @@ WORKLOADS = {
     "maintenance": 0.2,
     # Messages arrive in pieces.
     "pieces": 0.85,
-    # Most processes confirm reads on read links. Otherwise all use appends, like release 0.7.0.
+    # Most processes confirm reads on read links. The others use appends, as without one.
     "read-links": 0.85,
     # The disks of removed members come back.
     "reattached-disks": 0.2,

@@ -102,7 +102,7 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     level: int = 0
     """The highest feature level that the accepting node's release supports; 0 if unreported."""
     accepts_read_links: bool = False
-    """Whether the accepting node knows the purpose "reads". Releases up to 0.7.0 do not."""
+    """Only for a rolling upgrade: a node of 0.15.0 dials no read link without it."""
 
 
 class ProtocolVersionError(WireError):

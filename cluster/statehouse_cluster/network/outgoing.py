@@ -117,8 +117,6 @@ class OutgoingLink:
         """The address of the current or latest attempt."""
         self.uuid = uuid
         """The peer's expected UUID; empty matches any."""
-        self.accepts_read_links = False
-        """Whether the peer offered read links when it last accepted this link."""
         self._purpose = purpose
         self._context = context
         self._callbacks = callbacks
@@ -302,7 +300,6 @@ class OutgoingLink:
         )
         self._phase = _Phase.CONNECTED
         self._accepted_connection = self._connection
-        self.accepts_read_links = reply.accepts_read_links
         self._failures = 0
         self._last_reason = ""
         self._callbacks.on_connected(self.name)

@@ -87,9 +87,9 @@ class OutgoingReadLinks:
         return link is not None and link.send_now(message)
 
     def tick(self, raft_link: OutgoingLink, now: float) -> None:
-        """Maintain a read link while this Raft link is connected to a peer that offers one."""
+        """Maintain a read link while this Raft link is connected."""
         name = raft_link.name
-        if not (raft_link.is_connected and raft_link.accepts_read_links):
+        if not raft_link.is_connected:
             self.drop(name)
             return
         link = self._links.get(name)

@@ -328,7 +328,7 @@ def _write_erasure_log(file: Path, latest: ErasureExport, days: int) -> None:
     file.write_bytes(b"".join(lines))
     erasure_log.append(file, latest, log)
     position = replace(latest, after=latest.through)
-    erasure_log.compact(file, lambda: position, log)
+    erasure_log.compact(file, log)
     with file.open("ab") as out:
         out.write(erasure_log.encode(position) * (MINUTES_PER_DAY if days else 0))
 

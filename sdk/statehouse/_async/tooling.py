@@ -442,7 +442,6 @@ class AsyncTooling(AsyncGroup):
 
         Raises:
             InvalidRequestError: An argument is invalid or too large.
-            UpgradeNeededError: The node is older than 0.7.0.
         """
         agents = state.AgentFilter(
             where=wire_attributes.pairs(where, "where"),

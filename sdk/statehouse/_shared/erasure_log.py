@@ -140,37 +140,23 @@ def check(log: Path, warn: Warn) -> Summary:
     return Summary(ranges, IS_POSIX and line_count - len(ranges) > _SPARE_LINES_MAX)
 
 
-def compact(log: Path, export_latest: Callable[[], ErasureExport], warn: Warn) -> None:
-    """Replace a file with a shorter one. If that cannot be written, warn and keep the file.
-
-    A writer of 0.12.0 that is waiting for the lock will append to the old file, where its export
-    would be lost. But it fetched that export before the replacement, so an export fetched after
-    the replacement includes its erasures, and one is appended to the new file. In case of a crash
-    before that, the old file is kept as `LOG.replaced`, which `read` and `check` also use.
-
-    Args:
-        log: The file.
-        export_latest: Returns the cluster's erasures since the end of the log.
-        warn: Shows a warning.
-    """
-    path, replaced = log.resolve(), _replaced_path(log)
+def compact(log: Path, warn: Warn) -> None:
+    """Replace a file with a shorter one. If that cannot be written, warn and keep the file."""
+    path = log.resolve()
     draft = path.with_name(f"{path.name}.compacting")
     with _locked(log) as old:
         _finish_compaction(log, old, warn)
         try:
             _write_compacted(old, draft, warn)
-            os.link(path, replaced)
         except OSError as error:
             with suppress(OSError):
                 draft.unlink()
             warn(f"{log} is complete, but could not be compacted, and keeps growing: {error}")
             return
-        with _locked(draft) as new:
-            sync_directory(path.parent)
+        # Nobody may append to the new file before its name is durable.
+        with _locked(draft):
             draft.replace(path)
             sync_directory(path.parent)
-            _append(new, export_latest(), warn)
-            replaced.unlink()
 
 
 def read(log: Location, warn: Warn) -> list[ErasureExport]:
@@ -514,7 +500,7 @@ def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
 
 
 def _replaced_path(log: Path) -> Path:
-    """Return the name that a file has while a compaction replaces it."""
+    """Return where a compaction of 0.15.0 or earlier kept the old file until it had finished."""
     return Path(f"{log.resolve()}.replaced")
 
 

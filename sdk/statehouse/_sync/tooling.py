@@ -439,7 +439,6 @@ class Tooling(Group):
 
         Raises:
             InvalidRequestError: An argument is invalid or too large.
-            UpgradeNeededError: The node is older than 0.7.0.
         """
         agents = state.AgentFilter(
             where=wire_attributes.pairs(where, "where"),

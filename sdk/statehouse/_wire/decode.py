@@ -291,8 +291,7 @@ def _explained_of(message: history_pb2.ExplainedCommit) -> explanation.Explained
 
 
 def _cursor_of(message: history_pb2.Cursor) -> history.Cursor:
-    set_at_time = datetime_of_us(message.set_at_us) if message.set_at_us else None
-    return to_model(history.Cursor, message, set_at_time=set_at_time)
+    return to_model(history.Cursor, message, set_at_time=datetime_of_us(message.set_at_us))
 
 
 def _label_of(message: history_pb2.Label) -> history.Label:

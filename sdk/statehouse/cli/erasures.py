@@ -4,7 +4,6 @@ import math
 import os
 import sys
 import time
-from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -82,8 +81,7 @@ def _update_file(settings: Settings, log: Path, *, incremental: bool) -> Erasure
     export = _export_missing(settings, ranges)
     _write(log, export)
     if needs_compaction:
-        export_latest = partial(settings.client.cluster.export_erasures, after=export.through)
-        erasure_log.compact(log, export_latest, _warn)
+        erasure_log.compact(log, _warn)
     return export
 
 

@@ -85,10 +85,8 @@ def list_cursors(settings: Settings) -> None:
 
 
 def _cursor_row(cursor: Cursor) -> tuple[object, ...]:
-    moved = blocks = "unknown"  # Nodes up to 0.14.0 report neither.
-    if cursor.set_at_time:
-        moved = format_ts(cursor.set_at_time)
-        blocks = "yes" if cursor.blocks_retention else "no"
+    moved = format_ts(cursor.set_at_time)
+    blocks = "yes" if cursor.blocks_retention else "no"
     return cursor.name, cursor.position, moved, blocks, cursor.agent_id or "(all)", cursor.prefix
 
 

@@ -198,7 +198,7 @@ class Cursor(Model):
         prefix: The subscribed key prefix.
         version: The version of the cursor's record.
         set_at: The commit that last moved it.
-        set_at_time: The time of that commit. None if the node is of 0.14.0 or older.
+        set_at_time: The time of that commit.
         blocks_retention: Whether retention has found history that is older than a rule's
             `max_age`, and keeps it because this cursor has not read it.
     """
@@ -209,7 +209,7 @@ class Cursor(Model):
     prefix: str
     version: int
     set_at: int
-    set_at_time: datetime | None = None
+    set_at_time: datetime
     blocks_retention: bool = False
 
 

@@ -249,17 +249,20 @@ KILLED_COMPACTION = """
 import os, runpy, signal, sys
 from statehouse._shared import erasure_log
 steps = int(sys.argv.pop(1))
-sync_directory, compact = erasure_log.sync_directory, erasure_log.compact
+compact = erasure_log.compact
 
-def step(directory):
-    global steps
-    steps -= 1
-    if not steps:
-        os.kill(os.getpid(), signal.SIGKILL)
-    sync_directory(directory)
+def step(sync):
+    def unless_killed(target):
+        global steps
+        steps -= 1
+        if not steps:
+            os.kill(os.getpid(), signal.SIGKILL)
+        sync(target)
+    return unless_killed
 
 def killed_compact(*arguments):
-    erasure_log.sync_directory = step
+    erasure_log.sync = step(erasure_log.sync)
+    erasure_log.sync_directory = step(erasure_log.sync_directory)
     compact(*arguments)
 
 erasure_log.compact, erasure_log._SPARE_LINES_MAX = killed_compact, -1

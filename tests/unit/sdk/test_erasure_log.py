@@ -7,7 +7,6 @@ import threading
 import tracemalloc
 from codecs import BOM_UTF8
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime
 
 import msgspec
@@ -242,8 +241,8 @@ def test_compaction_keeps_erasures_gaps_and_clusters_and_links_its_lines(tmp_pat
     first, second, *rest = minutes(9, erased=(2, 4, 6))
     written(log, first, second, other, export(1, 2, 2), *rest, export(11, 12, 12))
     assert erasure_log.check(log, pytest.fail).needs_compaction
-    erasure_log.compact(log, lambda: export(12, 13), pytest.fail)
-    expected = [export(0, 4, 2, 4), export(4, 9, 6), export(11, 12, 12), other, export(12, 13)]
+    erasure_log.compact(log, pytest.fail)
+    expected = [export(0, 4, 2, 4), export(4, 9, 6), export(11, 12, 12), other]
     assert erasure_log.read(log, pytest.fail) == expected
     assert not erasure_log.check(log, pytest.fail).needs_compaction
     assert names(tmp_path) == ["log"]
@@ -259,8 +258,8 @@ def test_compaction_gives_no_checksum_to_a_line_of_0_4_0(tmp_path):
     log, warnings, other = tmp_path / "log", [], export(0, 2, 1, cluster_id="b")
     log.write_bytes(line_of_0_4_0(other) + line_of_0_4_0(export(0, 3, 1)))
     written(log, *minutes(3, erased=[2]))
-    erasure_log.compact(log, lambda: export(3, 4), pytest.fail)
-    assert erasure_log.read(log, warnings.append) == [export(0, 3, 2), other, export(3, 4)]
+    erasure_log.compact(log, pytest.fail)
+    assert erasure_log.read(log, warnings.append) == [export(0, 3, 2), other]
     assert "1 line(s)" in warnings[0]
 
 
@@ -273,7 +272,7 @@ def test_compaction_keeps_a_symbolic_link_and_the_files_owner_and_mode(tmp_path)
     if os.geteuid() == 0:
         os.chown(log, 4711, 4712)
     before = log.stat()
-    erasure_log.compact(link, lambda: export(3, 4), pytest.fail)
+    erasure_log.compact(link, pytest.fail)
     after = log.stat()
     assert link.is_symlink()
     assert after.st_ino != before.st_ino
@@ -282,55 +281,34 @@ def test_compaction_keeps_a_symbolic_link_and_the_files_owner_and_mode(tmp_path)
 
 
 @needs_posix
-@pytest.mark.parametrize(("module", "name"), [(erasure_log, "sync"), (os, "link")])
-def test_a_compaction_that_cannot_write_leaves_the_file(tmp_path, monkeypatch, module, name):
+def test_a_compaction_that_cannot_write_leaves_the_file(tmp_path, monkeypatch):
     def full_disk(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     log, warnings = tmp_path / "log", []
     data = written(log, *minutes(3, erased=[2]))
-    monkeypatch.setattr(module, name, full_disk)
-    erasure_log.compact(log, pytest.fail, warnings.append)
+    monkeypatch.setattr(erasure_log, "sync", full_disk)
+    erasure_log.compact(log, warnings.append)
     assert "No space left" in warnings[0]
     assert (names(tmp_path), log.read_bytes()) == (["log"], data)
 
 
-class Killed(BaseException):
-    pass
-
-
 @needs_posix
-@pytest.mark.parametrize("steps", range(9))
-def test_a_writer_of_0_12_0_loses_nothing_wherever_a_compaction_ends(tmp_path, monkeypatch, steps):
-    log, remaining = tmp_path / "log", iter(range(steps))
+@pytest.mark.parametrize("was_renamed", [False, True])
+def test_the_old_file_that_a_killed_compaction_of_0_15_0_left_is_read(tmp_path, was_renamed):
+    log, replaced = tmp_path / "log", tmp_path / "log.replaced"
     written(log, *minutes(5, erased=[2]))
-
-    def unless_killed(function):
-        def step(*arguments):
-            if next(remaining, None) is None:
-                raise Killed
-            return function(*arguments)
-
-        return step
-
-    # That release opens the file, waits for the lock, and appends to whatever it has opened.
-    with log.open("r+b") as waiting:
-        with monkeypatch.context() as patch, suppress(Killed):
-            for name in ("sync", "sync_directory"):
-                patch.setattr(erasure_log, name, unless_killed(getattr(erasure_log, name)))
-            patch.setattr(os, "link", unless_killed(os.link))
-            erasure_log.compact(log, unless_killed(lambda: export(5, 7, 6)), pytest.fail)
-        assert steps < 8 or next(remaining, None) is not None, "the last step is not tested"
-        erasure_log._append(waiting, export(5, 6, 6), pytest.fail)
+    if was_renamed:
+        replaced.write_bytes(log.read_bytes())
+    else:
+        os.link(log, replaced)
+    written(replaced, export(5, 6, 6))
     written(log, export(6, 8, 8))
     assert erased_commits(log) == {2, 6, 8}
 
     # The next run needs no cluster to make the file complete by itself.
-    assert erasure_log.last_export(log) is None or "log.replaced" not in names(tmp_path)
+    assert erasure_log.last_export(log) is None
     ranges, _ = erasure_log.check(log, pytest.fail)
-    assert "log.replaced" not in names(tmp_path)
-    assert erased_commits(log) == {2, 6, 8}
-    erasure_log.compact(log, lambda: export(8, 9), pytest.fail)
     assert (names(tmp_path), erased_commits(log)) == (["log"], {2, 6, 8})
     assert erasure_log.covered_through(ranges, "a", 0) == 8
 
@@ -351,7 +329,7 @@ def test_a_writer_that_waited_for_a_compaction_appends_to_the_new_file(tmp_path,
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(written, log, export(3, 5, 5))
         assert has_opened.wait(60)
-        erasure_log.compact(log, lambda: export(3, 4), pytest.fail)
+        erasure_log.compact(log, pytest.fail)
         is_compacted.set()
         waiting.result()
     assert erased_commits(log) == {5}
@@ -368,7 +346,7 @@ def test_a_long_file_is_checked_and_compacted_in_little_memory(tmp_path, monkeyp
     tracemalloc.start()
     try:
         assert erasure_log.check(log, pytest.fail).needs_compaction
-        erasure_log.compact(log, lambda: export(1500, 1500), pytest.fail)
+        erasure_log.compact(log, pytest.fail)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

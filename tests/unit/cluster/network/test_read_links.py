@@ -3,7 +3,6 @@
 import socket
 from contextlib import closing
 
-import msgspec
 import pytest
 from statehouse_cluster.network.wire import encode, frame
 
@@ -14,25 +13,9 @@ from tests.helpers.waiting import eventually
 QUESTION = {"type": "x_confirm", "x_term": 1, "x_round": 1}
 
 
-class ReadingPeer(Peer):
-    accepts_read_links = True
-
-    def __init__(self, name, **options):
-        super().__init__(name, **options)
-        self.purposes, self.read_messages = [], []
-
-    def admit(self, hello):
-        self.purposes.append(hello.purpose)
-        reply = super().admit(hello)
-        return msgspec.structs.replace(reply, accepts_read_links=self.accepts_read_links)
-
-    def on_read_message(self, hello, message):
-        self.read_messages.append((hello.uuid, message))
-
-
 @pytest.fixture
 def peers():
-    with closing(ReadingPeer("a")) as a, closing(ReadingPeer("b")) as b:
+    with closing(Peer("a")) as a, closing(Peer("b")) as b:
         yield a, b
 
 
@@ -43,7 +26,7 @@ def ca(tmp_path):
 
 @pytest.fixture
 def tls_peers(ca):
-    a, b = (ReadingPeer(name, certificates=ca.node(name)) for name in "ab")
+    a, b = (Peer(name, certificates=ca.node(name)) for name in "ab")
     with closing(a), closing(b):
         yield a, b
 
@@ -64,16 +47,6 @@ def test_message_arrives_while_neither_node_polls(request, kind):
     question = QUESTION | {"x_round": 2}
     assert a.links.send_on_read_link("b", question)
     eventually(lambda: ("uuid-a", question) in b.read_messages, description="the question")
-
-
-def test_older_release_gets_no_hello_that_it_cannot_decode(peers):
-    a, b = peers
-    b.accepts_read_links = False
-    linked(a, b)
-    until(lambda: "reads" in a.purposes, a, b)
-    assert not a.links._read_links._links
-    assert set(b.purposes) == {"raft"}
-    assert not ask(a, b)
 
 
 def test_both_directions_close_when_a_member_is_dropped(peers):
