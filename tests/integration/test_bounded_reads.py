@@ -73,3 +73,18 @@ def test_a_long_scan_has_the_records_and_ttls_of_one_commit(client, agent_id):
     ]
     ttls = {f"k{number:03}": HOUR for number in range(0, 600, 7)} | {"k300/large": 2 * HOUR}
     assert {row.key: ttl for row, ttl in rows if ttl} == ttls
+
+
+def test_a_long_scan_that_an_erasure_overtakes_has_every_other_key(client, agent_id):
+    # A large value is downloaded only when its turn comes, so the scan must resume without it.
+    client.put(agent_id, "erased/large", "x" * 2_000_000)
+    for key in ("before", "later"):
+        client.put(agent_id, key, key, ttl=HOUR)
+    scan = client.tooling.scan_with_ttls(agent_id)
+    rows = [next(scan)]
+
+    client.erase(agent_id, prefix="erased/")
+    client.put(agent_id, "later", "too late")
+    rows += scan
+
+    assert [(row.value, ttl) for row, ttl in rows] == [("before", HOUR), ("later", HOUR)]

@@ -80,6 +80,8 @@ def test_a_first_search_equals_a_repeated_one_without_an_index(url, client, monk
     best = [key for _, key, *_ in found(warm, limit=5)]
     assert best[:4] == ["edited", "no-object", "put-again", "renamed"]
     assert best[4].startswith("c")
+    everything = {key for _, key, *_ in found(warm, limit=1000)}
+    assert everything == {*best[:4], *(f"c{n}" for n in range(600))}
 
     monkeypatch.delattr(search_index, "SharedIndex")  # No other index can be built.
     searches = [{"limit": 700}, {"offset": 15}, *({"filter": each} for each in FILTERS)]
