@@ -24,7 +24,7 @@ from statehouse.integrations.langgraph._store.filters import compile_encoded_fil
 from statehouse.integrations.langgraph._store.items import as_object, stored_form
 from statehouse.models import Grant
 
-from statehouse import PermissionDeniedError, Statehouse
+from statehouse import InvalidRequestError, PermissionDeniedError, Statehouse
 from tests.helpers.waiting import eventually
 
 DOCS = ("docs",)
@@ -390,3 +390,9 @@ def test_random_filters_match_postgres_beside_a_writer(client, other, postgres_d
             stop.set()
         assert writing.result() > 0
     assert found > 50
+
+
+@pytest.mark.parametrize("query", [None, "a question"])
+def test_a_field_that_is_no_string_is_refused(client, query):
+    with pytest.raises(InvalidRequestError, match="field must be a string, got 5"):
+        StatehouseStore(client, index=INDEX).search(DOCS, query=query, filter={5: 1})

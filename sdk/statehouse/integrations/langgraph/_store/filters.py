@@ -84,7 +84,14 @@ def filter_key(filter: Mapping[str, Any] | None) -> str:
 
 
 def conditions_of(filter: Mapping[str, Any] | None) -> list[Condition]:
-    """Return the field, the operator and the operand of each condition."""
+    """Return the field, the operator and the operand of each condition.
+
+    Raises:
+        InvalidRequestError: A field's name is not a string.
+    """
+    for field in filter or {}:
+        if not isinstance(field, str):
+            raise InvalidRequestError(f"a filter's field must be a string, got {field!r:.60}")
     return [
         (field, name, operand if isinstance(operand, float) else to_json(operand))
         for field, clause in (filter or {}).items()
