@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from statehouse._search.refusals import Unembedded
 from statehouse._search.same_model import assumed_names
 from statehouse._search.text import text_of
-from statehouse._search.words import WordIndex
 from statehouse._values import callbacks, codec
 from statehouse._values.embedding import COMPONENT_BYTES, Embedding
 from statehouse.models.search import SearchMode
@@ -73,7 +72,11 @@ class Index:
         self._entries: dict[str, _Entry] = {}
         self._keys_by_identity: dict[Hashable, set[str]] = {}
         self._entry_bytes = 0
-        self._words = WordIndex() if has_words else None
+        self._words = None
+        if has_words:
+            from statehouse._search.words import WordIndex  # Slow to import.
+
+            self._words = WordIndex()
         self._skipped: dict[str, tuple[str, int] | None] = {}
         """The records that need a vector of this model, and the model and dims that they have."""
         self._unembedded: dict[str, Unembedded] = {}

@@ -1,14 +1,9 @@
-"""Extracts the text of a record and the terms of a query."""
+"""Extracts the text of a record, and lists the words that say nothing about a text."""
 
 import re
-import unicodedata
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from statehouse._text_matching import UNSPACED_RUN, normalize
 from statehouse.models.state import StateResult
-
-TERMS_MAX: Final = 128
-"""Later terms of a longer query are ignored, which bounds its cost."""
 
 STOP_WORDS: Final = frozenset(
     re.findall(
@@ -19,15 +14,6 @@ STOP_WORDS: Final = frozenset(
         was we were what when where which who whom whose why will with would you your""",
     )
 )
-_SUBSTRING_LENGTH_MIN: Final = 3
-
-
-class Terms(NamedTuple):
-    """What a query looks for."""
-
-    words: list[str]
-    """Matched as whole words, after stemming. They contain no FTS5 syntax."""
-    substrings: list[str]
 
 
 def text_of(value: Any) -> str:
@@ -52,24 +38,3 @@ def key_and_value(record: StateResult) -> str | None:
     if record.key.startswith(".statehouse/"):
         return None
     return f"{record.key}\n{text_of(record.value)}"
-
-
-def terms_of(query: str) -> Terms:
-    """Split any text into terms. Only a blank query has none."""
-    query = normalize(query)
-    without_punctuation = "".join(
-        char if unicodedata.category(char)[0] in "LMN" else " " for char in query
-    )
-    parts = UNSPACED_RUN.split(without_punctuation)
-    words = " ".join(parts[::2]).split()
-    # Overlapping pairs of characters stand in for words, as in Lucene's CJKBigramFilter.
-    bigrams = [
-        run[index : index + 2] for run in parts[1::2] for index in range(max(len(run) - 1, 1))
-    ]
-    words = [word for word in words if word not in STOP_WORDS] or ([] if bigrams else words)
-    long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
-    return Terms(_limit_terms(words), _limit_terms(long_words + bigrams or words or query.split()))
-
-
-def _limit_terms(terms: list[str]) -> list[str]:
-    return list(dict.fromkeys(terms))[:TERMS_MAX]
