@@ -592,6 +592,37 @@ def test_a_turn_handles_only_its_new_messages(statehouse, monkeypatch):
     )
 
 
+def test_a_listing_deserializes_each_message_about_once(statehouse, monkeypatch):
+    saver = StatehouseSaver(statehouse)
+    for _ in range(10):
+        messages = ask(saver)
+    sizes, loads_typed = [], JsonPlusSerializer.loads_typed
+
+    def counting(self, value):
+        sizes.append(len(value[1]))
+        return loads_typed(self, value)
+
+    monkeypatch.setattr(JsonPlusSerializer, "loads_typed", counting)
+    assert len(list(saver.list(THREAD))) == 30
+    # A message is also in a pending write, and a question in the run's input too.
+    assert sum(sizes) < 3 * len(saver.serde.dumps_typed(messages)[1])
+
+
+def test_editing_a_listed_checkpoint_changes_no_other(statehouse):
+    rng, saver, expected = random.Random(0), StatehouseSaver(statehouse), []
+    graph = chat(saver)
+    for _ in range(10):
+        graph.invoke({"messages": [new_message(rng) for _ in range(3)]}, THREAD)
+    for saved in saver.list(THREAD):
+        alone = saver.get_tuple(saved.config).checkpoint["channel_values"]
+        expected.append(exactly(alone.get("messages", [])))
+    for saved, original in zip(saver.list(THREAD), expected, strict=True):
+        messages = saved.checkpoint["channel_values"].get("messages", [])
+        assert exactly(messages) == original
+        for _ in range(3 * len(messages)):
+            edit(rng, messages)
+
+
 def test_merged_chunks_leave_each_message_in_its_step(statehouse):
     saver = StatehouseSaver(statehouse)
     for _ in range(SHORT_CHUNKS_MAX + 2):

@@ -9,8 +9,10 @@ from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get
 from statehouse.integrations._base.batching import batches, query_bytes
-from statehouse.integrations.langgraph._saver import cached_rows
+from statehouse.integrations.langgraph._format.layout import Serialized
+from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import Row
+from statehouse.integrations.langgraph._saver.records import Codec
 
 _NEW_CHUNKS_MAX: Final = 100
 """The limit per read. A chunk has at most a megabyte."""
@@ -31,10 +33,11 @@ class _Version(NamedTuple):
 
 
 class SharedChunks:
-    """The chunks of the last checkpoint that a listing has read."""
+    """The chunks and the messages of the last checkpoint that a listing has read."""
 
     def __init__(self) -> None:
         self._rows: dict[_Version, Row] = {}
+        self._messages: dict[str, message_lists.Known] = {}
         self.batch_size = _NEW_CHUNKS_MAX // 4
         """How many checkpoints the next read will probably fit. Any others are listed in vain."""
 
@@ -57,6 +60,12 @@ class SharedChunks:
         known = self._rows | await _read_versions(client, missing)
         self._rows = {version: known[version] for version in wanted[-1] if version in known}
         return [[known[version] for version in each if version in known] for each in wanted]
+
+    def loads(self, codec: Codec, channel: str, value: Serialized) -> Any:
+        """Like `Codec.loads`, but faster for the messages that the channel had last time."""
+        known = self._messages.get(channel, {})
+        loaded, self._messages[channel] = message_lists.loads(codec, *value, known)
+        return loaded
 
 
 async def _read_versions(

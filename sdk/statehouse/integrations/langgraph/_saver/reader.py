@@ -362,7 +362,7 @@ async def load_first(
                 return iter(()), [item for item in matches if item[0] != batch[0][0]]
             batch = batch[: len(batch) // 2]
     count = len(chunks)
-    return _readable(codec, batch[:count], chunks, links[:count]), matches[count:]
+    return _readable(codec, batch[:count], chunks, links[:count], shared), matches[count:]
 
 
 async def _read_with_links(
@@ -385,7 +385,11 @@ async def _read_with_links(
 
 
 def _readable(
-    codec: Codec, matches: list[Match], chunks: list[Any], all_links: list[_Links]
+    codec: Codec,
+    matches: list[Match],
+    chunks: list[Any],
+    all_links: list[_Links],
+    shared: SharedChunks,
 ) -> Iterator[CheckpointTuple]:
     """Decode the checkpoints, skipping those with an erased or trimmed value."""
     for item, rows, links in zip(matches, chunks, all_links, strict=True):
@@ -393,16 +397,23 @@ def _readable(
             channels = read_channels(_RAW, *item, rows)
         except LostValueError:
             continue
-        yield _decode(codec, *item, channels, links)
+        yield _decode(codec, *item, channels, links, shared)
 
 
 def _decode(
-    codec: Codec, graph: GraphKeys, record: Any, channels: dict[str, Serialized], links: _Links
+    codec: Codec,
+    graph: GraphKeys,
+    record: Any,
+    channels: dict[str, Serialized],
+    links: _Links,
+    shared: SharedChunks | None = None,
 ) -> CheckpointTuple:
     values = {}
     for name, value in channels.items():
         try:
-            values[name] = codec.loads(*value)
+            values[name] = (
+                codec.loads(*value) if shared is None else shared.loads(codec, name, value)
+            )
         except DECODING_ERRORS:
             check_well_formed(graph, record, name, value)
             raise
