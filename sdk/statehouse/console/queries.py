@@ -55,6 +55,8 @@ LOG_CONTEXT_EVENTS: Final = 60
 """The log shows this many events before the selected commit, and as many after it."""
 LOG_OPERATIONS_MAX: Final = 8
 """The log shows four operations of an event, and skips routine leases among them."""
+LOG_PREVIEW_BYTES: Final = 512
+"""Few enough that a full log stays within `CHANGES_BYTES_MAX`. Short values need no second read."""
 READS_SHOWN: Final = 16
 KEYS_PER_PAGE: Final = 200
 KEY_GROUPS_MAX: Final = 40
@@ -170,7 +172,7 @@ class NamespaceView:
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
         """Return the events around a commit, newest first, with their first operations."""
-        abridged = {"operations_max": LOG_OPERATIONS_MAX, "preview_bytes": 0}
+        abridged = {"operations_max": LOG_OPERATIONS_MAX, "preview_bytes": LOG_PREVIEW_BYTES}
         earlier_events, later_events = await asyncio.gather(
             self.changes(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, **abridged),
             self.changes(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, **abridged),

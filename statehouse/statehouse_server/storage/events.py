@@ -286,15 +286,19 @@ class Events:
             # Fail at once: a scan may pass many events before it has a batch.
             self._require_complete(scope, *complete, [])
         matches = self._matches(event_rows, scope)
+        omitted_counts: dict[int, int] = {}
         if operations_max:
-            matches = _abridged(matches, operations_max)
+            matches = _abridged(matches, operations_max, omitted_counts)
         for batch in with_values(self._rows, matches, read_ahead):
             if batch is None:
                 yield None
                 continue
             batch_events = self._events(*batch, with_proof)
             if operations_max:
-                batch_events = (_with_omitted_count(event, scope) for event in batch_events)
+                batch_events = (
+                    structs.replace(event, omitted_count=omitted_counts.pop(event.commit_ts))
+                    for event in batch_events
+                )
             if complete:
                 batch_events = iter(events := list(batch_events))
                 # Check after reading, because trimming runs concurrently.
@@ -549,22 +553,21 @@ class Events:
             previous_ts, previous_hash = commit_ts, chain_hash
 
 
-def _abridged(matches: Iterator[Match | Pause], operations_max: int) -> Iterator[Match | Pause]:
+def _abridged(
+    matches: Iterator[Match | Pause], operations_max: int, omitted_counts: dict[int, int]
+) -> Iterator[Match | Pause]:
+    """Yields each event with its first operations, and counts the others by commit_ts."""
     yield_point = YieldPoint()
     for match in matches:
         if match is None:
             yield None
             continue
         row, body, operations = match
+        omitted_count = omitted_counts[body.commit_ts] = len(operations[operations_max:])
         yield row, body, operations[:operations_max]
         # The reader paces itself by the values, but the omitted operations were decoded too.
-        if yield_point.due(rows=len(operations[operations_max:])):
+        if yield_point.due(rows=omitted_count):
             yield None
-
-
-def _with_omitted_count(event: Event, scope: Scope) -> Event:
-    omitted_count = len(scope.operations(event.body)) - len(event.rows)
-    return structs.replace(event, omitted_count=omitted_count)
 
 
 def _next_after(key: bytes, row: bytes, expected: int) -> int:

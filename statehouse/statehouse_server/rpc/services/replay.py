@@ -120,6 +120,10 @@ class Replays:
         match_count = 0
         # A scan may read many events for each match; an index lookup reads only matches.
         batch_size = min(count, _COUNT_BATCH_SIZE) if scope.is_indexed else _COUNT_BATCH_SIZE
+        # Counting needs neither an event's context nor more than one of its operations.
+        scope = replace(
+            scope, with_proof=False, with_reads=False, with_before=False, operations_max=1
+        )
         try:
             while not await time_slices.resume():
                 yield None
