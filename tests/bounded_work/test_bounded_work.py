@@ -38,6 +38,7 @@ BUDGETS = {
     "_PREFIX_VERSIONS_MAX": 16,
     "_SHORT_RANGE_COMMITS": 16,
     "_AGENTS_PER_YIELD": 16,
+    "_BYTES_PER_ITERATOR": 4096,
     "_BATCH_ROWS_MAX": 8,
     "_LARGE_TABLE_BATCH_ROWS": 2,
     "_BYTES_MAX": 8192,  # What a replay reads ahead.

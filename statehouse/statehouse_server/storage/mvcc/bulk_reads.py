@@ -13,8 +13,9 @@ from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.mvcc.records import Records, VersionRef
 from statehouse_server.storage.table_rows import Rows
 
-_KEYS_PER_ITERATOR: Final = 64
-"""An iterator keeps its files, and so the values that were erased since it was created."""
+_KEYS_PER_BATCH: Final = 64
+_KEYS_PER_PAUSE: Final = 16
+_BYTES_PER_ITERATOR: Final = 256 * 1024
 
 
 def read_in_bulk(
@@ -23,26 +24,41 @@ def read_in_bulk(
     """Yields the record of each entry of `Records.live`."""
     batch: list[tuple[str, VersionRef]] = []
     for entry in entries:
-        if entry is not None:
-            batch.append(entry)
+        if entry is None:
+            yield None
+            continue
+        batch.append(entry)
         # An entry of a past state may come with its row, which is too large to hold on to.
-        has_row = entry is not None and entry[1][2] is not None
-        if has_row or len(batch) == _KEYS_PER_ITERATOR:
+        has_row = entry[1][2] is not None
+        if has_row or len(batch) == _KEYS_PER_BATCH:
             yield from _read(rows, records, batch)
             batch = []
-        else:
+        elif len(batch) % _KEYS_PER_PAUSE == 0:
             yield None
     yield from _read(rows, records, batch)
 
 
 def _read(rows: Rows, records: Records, batch: list[tuple[str, VersionRef]]) -> Iterator[Record]:
-    unread = [ref for _, ref in batch if ref[2] is None]
-    row_keys = [record_key(prefix, latest[1], latest[0]) for prefix, latest, _ in unread]
+    """Holds no iterator while the caller waits: that would keep erased values, on disk too."""
+    while batch:
+        first_records = _read_first(rows, records, batch)
+        batch = batch[len(first_records) :]
+        yield from first_records
+
+
+def _read_first(rows: Rows, records: Records, batch: list[tuple[str, VersionRef]]) -> list[Record]:
+    unread = (ref for _, ref in batch if ref[2] is None)
+    row_keys = (record_key(prefix, latest[1], latest[0]) for prefix, latest, _ in unread)
     found = rows.get_many(Table.RECORDS, row_keys)
+    first_records, size_bytes = [], 0
     for key, (prefix, latest, row) in batch:
         if row is None:
             row = next(found)
             # `record` reads a row that was erased or trimmed again, and knows what that means.
             if row is not None and codec.decode_record_header(row)[0] != latest[2]:
                 row = None
-        yield records.record(key, (prefix, latest, row))
+        first_records.append(records.record(key, (prefix, latest, row)))
+        size_bytes += len(row or b"")
+        if size_bytes >= _BYTES_PER_ITERATOR:
+            break
+    return first_records

@@ -175,10 +175,11 @@ async def test_searches_beyond_the_limit_wait_for_their_turn(served):
 
 @on_a_node
 async def test_a_record_that_is_erased_during_the_scan_is_not_ranked(served):
-    await served.commit(record("erased", (1, 0)), record("kept", (1, 1)))
+    large = record("a large one", value="x" * 300_000)
+    await served.commit(large, record("erased", (1, 0)), record("kept", (1, 1)))
     with served.files.store.view() as view:
         records = view.scan_all("ns", "a", "", view.commit_ts)
-        assert [next(records), next(records)] == [None, None]  # It has found both keys.
+        assert next(records).key == "a large one"  # It has found all keys, and read no further.
         erasure = {"erasure": {"key": "erased"}}
         await served.commit({"namespace": "ns", "agent_id": "a", "system_change": erasure})
         while served.files.store.head.erasures:
