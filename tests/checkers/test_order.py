@@ -50,7 +50,7 @@ def test_each_rule_detects_something_that_no_other_does(rule):
     raise AssertionError(f"without {rule.__name__} every {FORGERY_BY_RULE[rule]} is still detected")
 
 
-# -- Handwritten histories
+# -- Fixed histories
 
 EVENTS = [
     Event(1, "t1", (Written("a/x", 1, "1"), Written("a/y", 1, "1")), 100, "c1"),

@@ -1,7 +1,7 @@
 """The parameters that a seed determines: cluster size, limits, network and fault rates.
 
 Every run has its own mix of faults and workloads, so that many runs cover combinations that
-handwritten tests would miss.
+scripted tests would miss.
 Most runs are short and intense. Some are long, like real operation: they have hundreds of log
 compactions, and client sessions that expire because a clock jumped by hours.
 """

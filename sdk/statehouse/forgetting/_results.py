@@ -1,6 +1,6 @@
 """What the public `forget` and `export_customer` return and raise.
 
-These types are stable, so they have only what a program acts on. Unlike the working report in
+These types are public, so they have only what a program acts on. Unlike the working report in
 `_customer/model.py`, they do not hold the request, whose checked texts must reach no log.
 """
 

@@ -1,4 +1,4 @@
-"""The hand-written commit encoder produces the same messages as protobuf."""
+"""Our own commit encoder produces the same messages as protobuf."""
 
 from types import SimpleNamespace
 

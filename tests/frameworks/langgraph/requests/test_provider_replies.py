@@ -1,6 +1,6 @@
 """`explain` is right about providers' blocks, failed calls, broken streams and generated images.
 
-The replies are written by hand, in the shapes that the providers use.
+The replies are made up, in the shapes that the providers use.
 """
 
 import asyncio
