@@ -139,6 +139,7 @@ class _ReadAhead:
                 values[key] = value_of_row(row)
                 size_bytes += len(row)
                 if size_bytes >= _BYTES_MAX:
+                    yield  # The first event may need yet another value.
                     break
             rows_left -= 1
             if not rows_left:
