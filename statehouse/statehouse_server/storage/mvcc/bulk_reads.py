@@ -15,7 +15,8 @@ from statehouse_server.storage.table_rows import Rows
 
 _KEYS_PER_BATCH: Final = 64
 _KEYS_PER_PAUSE: Final = 16
-_BYTES_PER_ITERATOR: Final = 256 * 1024
+_BYTES_PER_ITERATOR: Final = 128 * 1024
+"""These are read without a pause, which must take no longer than scoring a batch of vectors."""
 
 
 def read_in_bulk(
