@@ -20,7 +20,7 @@ from scripts.bench.servers.statehouse import StatehouseCluster
 from scripts.bench.timing import elapsed_ms, percentile
 from statehouse import Embedder, Statehouse
 
-ROUNDS: Final = 1
+ROUNDS: Final = 3
 ALONE: Final = "Statehouse without them"
 SEARCHERS: Final = 8
 DIMS: Final = 1536

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +21,10 @@ from statehouse_server.rpc.backpressure.response_budget import Account, Response
 
 TURN_S: Final = 0.002
 """The length of a turn: how long a read runs before it yields to other calls."""
+_SHORT_TURN_SHARE: Final = 0.25
+"""The length of a throttled read's turn beside writers. A commit waits for several turns, before it
+is in flight and after."""
+_WRITERS_REMEMBERED_S: Final = 1.0
 _QUANTUM_S: Final = 0.05
 """How long a read runs, over several turns, before it goes to the back of the queue. Shorter
 reads thus finish one after another, rather than all finishing late."""
@@ -61,7 +66,7 @@ class Pacer:
         self._queues: dict[Account, list[tuple[int, int, asyncio.Future[None]]]] = {}
         """A heap of waiting reads for each user. The first user is served next."""
         self._positions = itertools.count()
-        self._throttle_until_s = 0.0
+        self._throttle_until_s = -math.inf
         self._commit_credit_s = 0.0
         self._unscheduled_s = 0.0
 
@@ -166,6 +171,10 @@ class Pacer:
                 return
         self._is_locked = False
 
+    def has_writers(self) -> bool:
+        """Whether a read was throttled lately, so that another commit is likely."""
+        return self.now_s() < self._throttle_until_s + _WRITERS_REMEMBERED_S
+
     def throttle_until_s(self, cpu_used_s: float) -> float:
         """When a throttled read that just ran for `cpu_used_s` may resume. Pauses accumulate."""
         now_s = self.now_s()
@@ -203,8 +212,13 @@ class LongRead:
         if not await self._pacer.acquire(self._position):
             return False
         self._started_s = self._pacer.cpu_time_s()
-        self.pause_at_s = self._pacer.now_s() + TURN_S
+        is_short = self._is_throttled and self._pacer.has_writers()
+        self.pause_at_s = self._pacer.now_s() + TURN_S * (_SHORT_TURN_SHARE if is_short else 1)
         return True
+
+    @property
+    def _is_throttled(self) -> bool:
+        return self._cpu_used_s > self._throttle_after_s
 
     def has_time(self) -> bool:
         """Whether the current turn has time left."""
@@ -218,7 +232,7 @@ class LongRead:
         self._started_s = None
         self._cpu_used_s += cpu_used_s
         self._pacer.record_turn(cpu_used_s)
-        if self._cpu_used_s > self._throttle_after_s:
+        if self._is_throttled:
             self._throttle_until_s = self._pacer.throttle_until_s(cpu_used_s)
         self._quantum_used_s += cpu_used_s
         if self._quantum_used_s > _QUANTUM_S:

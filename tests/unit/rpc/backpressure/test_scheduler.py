@@ -225,3 +225,28 @@ def test_user_with_many_reads_does_not_delay_the_read_of_another(clock):
 
     asyncio.run(scenario())
     assert finished.index("ada") == 2
+
+
+def test_throttled_read_takes_short_turns_until_the_writers_have_gone(clock):
+    commits_in_flight = [1]
+    pacer = Pacer(
+        lambda: bool(commits_in_flight), ResponseBudget(print), now_s=clock, cpu_time_s=clock
+    )
+
+    async def turn_s(long_read):
+        assert await long_read.resume()
+        length_s = long_read.pause_at_s - clock.now_s
+        clock.now_s += length_s
+        long_read.pause()
+        return length_s
+
+    async def scenario():
+        throttled, full_s = pacer.start(throttle_after_s=0), pytest.approx(scheduler.TURN_S)
+        assert await turn_s(throttled) == full_s
+        commits_in_flight.clear()
+        assert await turn_s(throttled) < scheduler.TURN_S / 2
+        assert await turn_s(pacer.start()) == full_s
+        clock.now_s += 2
+        assert await turn_s(throttled) == full_s
+
+    asyncio.run(scenario())
