@@ -67,7 +67,8 @@ class Lifetimes:
         end_ts = removed_at - 1 if removed_at else None
         names = self._namespace, writer, record.key
         for row in self._view.versions(*names, record.commit_ts + 1, end_ts):
-            if row is not None and not row.attached:
+            # In a fork, the marker of an ancestor's trimmed versions may come first.
+            if row is not None and row.record.commit_ts > record.commit_ts and not row.attached:
                 is_expiry = self._action(writer, row.record).action == Action.EXPIRE
                 return is_expiry or row.record.committed_at_us + ttl_us <= now_us
             yield
