@@ -58,7 +58,7 @@ async function resume() {
     needsApproval: true,
     execute,
   });
-  const scope = { Chat, client, generateText, model, tools: { refund } };
+  const scope = { Chat, client, generateText, model, tools: { refund }, isApproved: true };
   script.push(markdown("The grinder is paid back"));
   await new Function(...Object.keys(scope), `return (async () => {${code}})()`)(
     ...Object.values(scope),
