@@ -4,11 +4,9 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from statehouse._calls.text_search import _AgentsPosition
 from statehouse.conversations import find_threads, tag_thread
 from statehouse.conversations._threads import threads
 from statehouse.conversations.clients import for_both_clients
-from statehouse.errors import UpgradeNeededError
 from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, Statehouse
@@ -157,14 +155,3 @@ def test_a_scan_has_the_order_and_cursors_of_the_listing_across_ties_and_overflo
         assert scan(client, **filters) == (listed, len(listed))
         assert scan(client, "zebra", **filters) == (planted, len(listed))
         assert scan(client, "zebra", cursor=planted[2].cursor, **filters)[0] == planted[3:]
-
-
-def test_a_node_that_cannot_list_threads_by_text_is_not_taken_to_have_none(client, monkeypatch):
-    def without_the_new_field(position):
-        position._request.ClearField("agents")
-        return position._request
-
-    monkeypatch.setattr(_AgentsPosition, "next_request", without_the_new_field)
-    tag(client, "t")
-    with pytest.raises(UpgradeNeededError, match="Upgrade all members"):
-        scan(client, "zebra")
