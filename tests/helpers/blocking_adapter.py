@@ -26,7 +26,7 @@ class BlockingAdapter:
         self._client = AsyncStatehouse(*arguments, **options)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="test-event-loop")
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._is_shut_down = False
         self._thread.start()
 
@@ -71,10 +71,11 @@ class BlockingAdapter:
         self.end()
 
     def _wait(self, awaitable):
+        # The garbage collector closes an abandoned iterator in any thread, even the loop's own.
         with self._lock:
-            if self._is_shut_down:
+            if self._is_shut_down or threading.current_thread() is self._thread:
                 awaitable.close()
-                raise RuntimeError("the test's event loop is closed")
+                raise RuntimeError("the test's event loop is closed, or would wait for itself")
             future = asyncio.run_coroutine_threadsafe(awaitable, self._loop)
         return future.result(CALL_TIMEOUT_S)
 
