@@ -256,7 +256,7 @@ def is_spared(frame, event):
         return True
     if is_pure(frame.f_back if event == "call" else frame):
         return True
-    if event == "call" and frame.f_code in (Lease.__exit__.__code__, Lease.release.__code__):
+    if event == "call" and frame.f_code is Lease.__exit__.__code__:
         return True
     # A declared failure is noted only once its text has been built.
     return isinstance(sys.exception(), KeyError) and sys.exception().args == ("declined",)

@@ -53,7 +53,7 @@ class Scenarios:
         self.client.put(f"{self.agent_id}-other", "k", 1)
 
     def lease(self):
-        with self.client.lease(f"{self.agent_id}-other", str(next(self.numbers)), ttl=1):
+        with self.client.lease(f"{self.agent_id}-other", str(next(self.numbers)), ttl=BLOCKED_S):
             pass
 
     def connect(self):

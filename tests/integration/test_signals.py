@@ -25,9 +25,10 @@ def output_of(*arguments):
     "scenario",
     [
         "replay",
+        "lease",
         *(
             pytest.param(name, marks=pytest.mark.slow)
-            for name in ("watch", "status", "put", "lease", "connect", "close")
+            for name in ("watch", "status", "put", "connect", "close")
         ),
     ],
 )

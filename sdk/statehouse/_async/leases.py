@@ -148,6 +148,7 @@ class AsyncLease(HeldLease):
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        block = self._block
         try:
             await self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
@@ -160,8 +161,15 @@ class AsyncLease(HeldLease):
             # Do not mask the exception that ended the block.
             if error is None:
                 raise
+        except BaseException:
+            if self.commit_ts and self._release is None:  # It was interrupted before it began.
+                await self._release_in_background()
+            raise
         finally:
             self._block = None
+            # Again, in case of an interruption: a fence that stayed would fail all later writes.
+            if block is not None:
+                block.end_release()
 
 
 class AsyncLeases(AsyncGroup):

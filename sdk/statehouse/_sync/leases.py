@@ -149,6 +149,7 @@ class Lease(HeldLease):
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
+        block = self._block
         try:
             self.release()
         except (LeaseLostError, StaleOwnerError) as lost:
@@ -161,8 +162,15 @@ class Lease(HeldLease):
             # Do not mask the exception that ended the block.
             if error is None:
                 raise
+        except BaseException:
+            if self.commit_ts and self._release is None:  # It was interrupted before it began.
+                self._release_in_background()
+            raise
         finally:
             self._block = None
+            # Again, in case of an interruption: a fence that stayed would fail all later writes.
+            if block is not None:
+                block.end_release()
 
 
 class Leases(Group):
