@@ -2,7 +2,8 @@
 
 import json
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
@@ -104,7 +105,11 @@ def test_each_run_has_its_own_facts_and_no_text(ask, app, export, client):
     assert [run.to_dict() for run in conversations.find_runs(client)] == runs
 
 
-def test_a_resuming_run_never_gets_the_release_of_another(ask, export):
+@pytest.mark.parametrize("skew_s", [0, -30, 30])
+def test_a_resuming_run_never_gets_the_release_of_another(ask, export, monkeypatch, skew_s):
+    """A checkpoint has the worker's time, and a task's result the node's."""
+    clock = SimpleNamespace(now=lambda zone: datetime.now(zone) + timedelta(seconds=skew_s))
+    monkeypatch.setattr("langgraph.pregel._checkpoint.datetime", clock)
     ask("asks", "r1")
     ask(Command(resume="yes"), "r2")
     ask("asks", "r3")

@@ -397,7 +397,7 @@ class StepBuilder:
                 # The time of the resuming call is not stored, and waiting is not part of a run.
                 starts_run, started_at, attempted = True, None, set()
             attempted.add(task.id)
-            started_at = started_at or task.ended_at or _ended_at(task, child)
+            started_at = started_at or _ended_at(task, child)
             step = self._task_step(transition, parent, task)
             steps.append(replace(step, started_at=started_at, starts_run=starts_run))
             starts_run = False

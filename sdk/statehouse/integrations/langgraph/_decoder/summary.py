@@ -120,6 +120,14 @@ def _has_labels_of(run: ConversationRun, checkpoint: Checkpoint) -> bool:
         return False
     if run.steps[0].has_input:
         return True
+    applied_by = {
+        (step.resume.checkpoint_id, step.resume.commit_ts)
+        for step in run.steps
+        if step.resume and step.status == "completed"
+    }
+    if (checkpoint.id, checkpoint.commit_ts) not in applied_by:
+        return False
+    # The checkpoint that a run began at has a later commit too, if it was stored again.
     created_at, started_at = checkpoint.created_at, run.started_at
     return created_at is not None and started_at is not None and created_at >= started_at
 
