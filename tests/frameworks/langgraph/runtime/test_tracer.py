@@ -88,12 +88,17 @@ def test_a_run_is_one_trace(statehouse, exporter, tracer, method, is_enclosed, m
     assert {span.context.trace_id for span in spans} == {model_call.context.trace_id}
     assert any(span.attributes.get("session.id") == "ada" for span in spans)
 
-    events = [*statehouse.replay("ada"), *statehouse.replay("store/ada")]
-    links = {event.metadata.extra.get("traceparent", "")[3:35] for event in events}
-    is_linked = is_enclosed or (name, method) == ("langfuse", "invoke")
-    assert links == {trace.format_trace_id(model_call.context.trace_id) if is_linked else ""}
+    def links_of(agent_id):
+        events = statehouse.replay(agent_id)
+        return {event.metadata.extra.get("traceparent", "")[3:35] for event in events}
+
+    trace_id = trace.format_trace_id(model_call.context.trace_id)
+    are_checkpoints_linked = is_enclosed or (name, method) == ("langfuse", "invoke")
+    is_node_linked = are_checkpoints_linked or name == "openinference"
+    assert links_of("ada") == {trace_id if are_checkpoints_linked else ""}
+    assert links_of("store/ada") == {trace_id if is_node_linked else ""}
     has_our_spans = any(span.instrumentation_scope.name == "statehouse" for span in spans)
-    assert has_our_spans == (is_linked and mode is True)
+    assert has_our_spans == (is_node_linked and mode is True)
 
 
 def test_the_savers_self_test_is_not_traced(statehouse, exporter, tracer, monkeypatch):
