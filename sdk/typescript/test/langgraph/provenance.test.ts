@@ -137,7 +137,12 @@ describe.each(DURABILITIES)("with durability %s", (durability) => {
     expect(await explained()).toBe("abc");
     expect([...(await reads()).join("")].sort()).toEqual(["a", "b", "c"]);
     const [write] = await explain("store/policy", ":note");
-    expect(write!.metadata.extra).toEqual({ thread_id: "t", node: "inner", step: "1" });
+    expect(write!.metadata.extra).toEqual({
+      thread_id: "t",
+      node: "inner",
+      step: "1",
+      "statehouse.keep": "actor reason thread_id node step",
+    });
     if (durability === "exit") return;
     expect(await readers("b")).toEqual([own === false ? "t:outer" : "t:inner"]);
     const { events } = await client.transport.call("history/replay", { agent_id: "t" });
