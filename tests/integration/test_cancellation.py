@@ -385,12 +385,21 @@ async def test_a_start_is_not_withdrawn_once_another_worker_has_taken_over(clust
 def test_deadlines_in_a_failover_neither_block_nor_repeat_effects(fresh_cluster, fatal_commit):
     cluster, keys = fresh_cluster(), [str(number) for number in range(40)]
     leader = cluster.node(cluster.leader())
-    calls, timeouts, is_killed = Counter(), [], asyncio.Event()
+    follower = cluster.node(leader.number % 3 + 1)
+    calls, deadlines, timeouts, is_killed = Counter(), [], [], asyncio.Event()
 
     def kill_leader():
         if not is_killed.is_set():
+            follower.signal(signal.SIGSTOP)  # Otherwise a quick election beats the deadlines.
             leader.signal(signal.SIGKILL)
             is_killed.set()
+
+    async def allow_an_election():
+        try:
+            while sum(deadline.expired() for deadline in deadlines) < len(keys):
+                await asyncio.sleep(0.01)
+        finally:
+            follower.signal(signal.SIGCONT)
 
     async def request(client, key):
         async def action():
@@ -405,6 +414,7 @@ def test_deadlines_in_a_failover_neither_block_nor_repeat_effects(fresh_cluster,
         effect = partial(client.effect, "bank", "run", "pay", action, key=key)
         try:
             async with asyncio.timeout(0.25 if fatal_commit == "start" else None) as deadline:
+                deadlines.append(deadline)
                 await effect()
         except TimeoutError:
             timeouts.append(key)
@@ -421,7 +431,9 @@ def test_deadlines_in_a_failover_neither_block_nor_repeat_effects(fresh_cluster,
                 return unary(name, *arguments, **options)
 
             client._session.unary = killing
-            return await asyncio.gather(*(request(client, key) for key in keys))
+            requests = [request(client, key) for key in keys]
+            *results, _ = await asyncio.gather(*requests, allow_an_election())
+            return results
 
     assert asyncio.run(main()) == keys
-    assert (calls, len(timeouts) > len(keys) / 2) == (Counter(keys), True)
+    assert calls == Counter(timeouts) == Counter(keys)
