@@ -5,7 +5,7 @@ The server's `core/feature_levels.py` says what each level changes.
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 7
+FEATURE_LEVEL: Final = 8
 """The highest feature level that this release supports."""
 
 OLDEST_RELEASE_LEVEL: Final = 2
