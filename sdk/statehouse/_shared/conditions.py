@@ -26,6 +26,7 @@ LIST_OPERATORS: Final = ("$in", "$nin")
 CONTAINS: Final = "$contains"
 OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, "$exists", CONTAINS)
 _MISSING: Final = object()
+_INVERTED_BYTES: Final = bytes(range(254, -1, -1)) + b"\0"
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 
 _NODE_CONDITIONS_MAX: Final = 16
@@ -90,6 +91,26 @@ def _compile_condition(field: str, name: str, operand: Any) -> Filter:
         # The usual condition is tested on every item of a namespace, so it takes the short way.
         return lambda value: bool(value.get(field) == operand)
     return partial(_is_match, field, name, operand)
+
+
+def as_fields(value: Any) -> Mapping[str, Any]:
+    """Return what conditions are tested on. Bytes have no fields, and other JSON has "value"."""
+    if isinstance(value, dict):
+        return value
+    return {} if isinstance(value, bytes) else {"value": value}
+
+
+def order_key(value: Any, descending: bool = False) -> tuple[Any, ...]:
+    """Return what a field's value sorts by. None is last in both directions."""
+    if value is None:
+        return (2,)
+    is_text, comparable = _sort_key(value)
+    if not descending:
+        return int(is_text), comparable
+    if not is_text:
+        return 1, -comparable
+    # UTF-8 has no byte 0xFF, so the final one puts a text after those that it begins.
+    return 0, comparable.encode(errors="surrogatepass").translate(_INVERTED_BYTES) + b"\xff"
 
 
 def field_at(value: Any, path: str, default: Any = None) -> Any:
