@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels, grouped
-from statehouse.conversations.users import User
+from statehouse.conversations.users import TENANT_NAMES, User
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.model import (
@@ -35,13 +35,6 @@ from statehouse.forgetting._customer.procedure import add_gaps, reject_unknown_a
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users, user_among
 from statehouse.integrations.google_adk.layout import adk_user_of
 from statehouse.integrations.langgraph._format import store_layout
-
-TENANT_NAMES: Final = tuple(
-    noun + suffix
-    for noun in ("tenant", "org", "organization", "company", "workspace")
-    for suffix in ("", "_id", "Id")
-)
-"""Metadata that is taken for a tenant even if the filter does not name it."""
 
 _HISTORIES_MAX: Final = 8
 

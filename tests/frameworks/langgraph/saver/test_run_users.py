@@ -12,8 +12,9 @@ from langgraph.graph import START, MessagesState, StateGraph
 from pydantic import BaseModel
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.store_layout import details_in
+from statehouse.limits import ATTRIBUTES_MAX
 
-from statehouse import AsyncStatehouse, conversations, forgetting
+from statehouse import AsyncStatehouse, ThreadNotOwnedError, conversations, forgetting
 
 HELLO = {"messages": ["I am ada@example.com"]}
 ADA_UUID = UUID(int=7)
@@ -60,6 +61,11 @@ def users_of(client, thread_id="t"):
 def writers_of_note(client):
     """Return the users that the note's latest version names as those of its run."""
     return details_in(client.get_state("store/notes", ":latest").attachment).get("users", [])
+
+
+def shared_threads_of(client, user_id):
+    plan = forgetting.forget(client, metadata={"user_id": user_id}, dry_run=True)
+    return sorted(item.name for item in plan.shared)
 
 
 def is_readable(client, text):
@@ -111,19 +117,92 @@ async def test_nothing_else_of_the_context_is_stored_and_langgraph_sees_no_chang
     assert not await asyncio.to_thread(is_readable, statehouse, "made-up-key-4711")
 
 
-@pytest.mark.parametrize("source", ["this config", "earlier config", "earlier context", "field"])
+@pytest.mark.parametrize(
+    "source", ["this config", "earlier config", "config, then context", "field"]
+)
 def test_a_clerk_in_the_context_does_not_share_a_customers_thread(statehouse, source):
     saver = StatehouseSaver(statehouse, user_field="customer_id" if source == "field" else None)
     app, named = bot(statehouse, saver), config(user_id="ada")
-    if source == "earlier config":
+    if source in ("earlier config", "config, then context"):
         app.invoke(HELLO, named)
-    if source == "earlier context":
+    if source == "config, then context":
         app.invoke(HELLO, config(), context=Context("ada"))
     turn = HELLO | ({"customer_id": "ada"} if source == "field" else {})
     for _ in range(2):
         app.invoke(turn, named if source == "this config" else config(), context=Context("clerk"))
         assert users_of(statehouse) == ["ada"]
         assert "clerk" not in writers_of_note(statehouse)
+    assert shared_threads_of(statehouse, "ada") == []
+
+
+@pytest.mark.parametrize("change", ["none", "copy", "prune", "own attributes", "many clerks"])
+def test_a_second_user_in_the_context_shares_the_thread_but_does_not_own_it(statehouse, change):
+    saver = StatehouseSaver(statehouse)
+    app, thread_id = bot(statehouse, saver), "copy" if change == "copy" else "t"
+    app.invoke(HELLO, config(), context=Context("ada"))
+    if change == "copy":
+        saver.copy_thread("t", "copy")
+    if change == "own attributes":
+        statehouse.set_attributes("t", {"plan": "free"})
+    app.invoke({"messages": ["I am Bob"]}, config(thread_id), context=Context("bob"))
+    assert writers_of_note(statehouse) == ["bob"]
+    for number in range(ATTRIBUTES_MAX + 1 if change == "many clerks" else 0):
+        app.invoke({"messages": []}, config(), context=Context(f"clerk-{number}"))
+    if change == "prune":
+        app.invoke(HELLO, config(), context=Context("ada"))
+        saver.prune(["t"])
+
+    with saver.claim(thread_id, user_id="ada"):
+        pass
+    with pytest.raises(ThreadNotOwnedError), saver.claim(thread_id, user_id="bob"):
+        pass
+    assert thread_id in shared_threads_of(statehouse, "ada")
+    assert thread_id in shared_threads_of(statehouse, "bob")
+    assert is_readable(statehouse, "I am Bob")
+
+
+def test_a_second_user_shares_a_subagents_thread_but_begins_none_of_their_own(statehouse):
+    saver = StatehouseSaver(statehouse)
+    subagent = bot(statehouse, saver)
+
+    def delegate(state, runtime):
+        for thread_id in ("old", f"new-{len(state['messages'])}"):
+            subagent.invoke(state, config(thread_id), context=runtime.context)
+
+    for user_id in ("ada", "bob"):
+        bot(statehouse, saver, delegate).invoke(HELLO, config(), context=Context(user_id))
+    assert users_of(statehouse, "new-2") == []
+    assert shared_threads_of(statehouse, "bob") == ["old", "t"]
+
+
+@pytest.mark.parametrize(
+    ("metadata", "context", "tenant"),
+    [
+        ({}, {"user_id": "7", "tenant_id": "acme"}, "acme"),
+        ({"user_id": "7"}, {"tenant_id": 12}, "12"),
+        ({"user_id": "7"}, {"user_id": "clerk", "tenant_id": "acme"}, "acme"),
+        ({"user_id": "7", "tenant_id": "acme"}, {"tenant_id": "other"}, "acme"),
+        ({}, {"user_id": "7", "tenant_id": ADA_UUID}, str(ADA_UUID)),
+        ({"user_id": "7", "tenant_id": ADA_UUID}, None, str(ADA_UUID)),
+    ],
+    ids=["beside the user", "alone", "beside a clerk", "config first", "uuid", "uuid in config"],
+)
+def test_a_thread_has_the_tenant_that_its_runs_name(statehouse, metadata, context, tenant):
+    app = bot(statehouse, StatehouseSaver(statehouse))
+    for _ in range(2):
+        app.invoke(HELLO, config(**metadata), context=context)
+    app.invoke(HELLO, config(run_id="last"))
+    app.checkpointer.delete_for_runs(["last"])  # This rebuilds the attributes.
+    assert list(statehouse.get_attributes("t")["tenant_id"]) == [tenant]
+    (thread,) = conversations.find_threads(statehouse, metadata={"tenant_id": tenant})
+    assert thread.thread_id == "t"
+
+
+def test_a_clerks_tenant_is_not_added_to_a_customers_thread(statehouse):
+    app = bot(statehouse, StatehouseSaver(statehouse))
+    app.invoke(HELLO, config(user_id="7"), context={"org": "acme"})
+    app.invoke(HELLO, config(), context={"user_id": "clerk", "org": "helpdesk"})
+    assert list(statehouse.get_attributes("t")["org"]) == ["acme"]
 
 
 @pytest.mark.parametrize(("user_id", "expected"), [("ada", ["ada"]), ("clerk", [])])

@@ -38,13 +38,19 @@ class RunUsers:
 
     Attributes:
         of_context: The users in its `context=`, if they count as its thread's.
-        ignored: Those that do not, here or in the run that started it. A subagent inherits the
-            context, and its new thread must not become a clerk's either.
+        are_first: Whether those are the thread's first users.
+        visitors: Those that share the thread without owning it, here or in the run that started it.
+        ignored: Those that do not count at all, here or in the run that started it. A subagent
+            inherits the context, and its new thread must not become a clerk's either.
+        tenants: The tenants in its `context=`, if they count as its thread's.
         are_stored: Whether a checkpoint is known to have given the thread the run's users.
     """
 
     of_context: Mapping[str, str] = field(default_factory=dict)
+    are_first: bool = False
+    visitors: Mapping[str, str] = field(default_factory=dict)
     ignored: Mapping[str, str] = field(default_factory=dict)
+    tenants: Mapping[str, str] = field(default_factory=dict)
     are_stored: bool = False
 
 
@@ -108,7 +114,7 @@ class RunFences:
         callers = (caller.fence, *caller.callers) if caller else ()
         run = FencedRun(fence, GraphKeys.of(config), callers, cluster_id)
         if caller:
-            run.users.ignored = caller.users.ignored
+            run.users = RunUsers(visitors=caller.users.visitors, ignored=caller.users.ignored)
         context.attach(config, _Entry(self, invocation, run))
         name = _name_of(config)
         with self._lock:

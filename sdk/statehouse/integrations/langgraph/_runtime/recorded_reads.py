@@ -203,7 +203,7 @@ class Tracker:
             if state_user is not None and state_user not in users:
                 users.append(state_user)
             if not users and (fenced_run := run_of(waiting[0])):
-                users = _as_attributes(fenced_run.users.of_context)
+                users = _as_attributes(fenced_run.users.of_context or fenced_run.users.visitors)
             name, fences = _name_in(waiting[0].config), _fences_of(waiting)
             step = CallingStep(name, location, recorders, run, self, users=users, fences=fences)
             if any(task.is_running for task in waiting):
@@ -215,7 +215,7 @@ class Tracker:
             step = await _with_named_thread(client, step, run)
         if users or step.checkpoint_id:  # A stored thread has its own user, and the write links it.
             return step
-        return replace(step, users=_as_attributes(users_in_context(config)))
+        return replace(step, users=_as_attributes(ids_in_context(config, user_metadata())))
 
 
 def own_labels(thread_id: object, users: Iterable[str]) -> frozenset[str]:
@@ -275,9 +275,9 @@ def users_in(config: runs.Config) -> list[str]:
     return [attribute_value(text) for text in ids if text]
 
 
-def users_in_context(config: runs.Config) -> dict[str, str]:
-    """Return the ids of the users in a run's `context=`, by name. No other field is read."""
-    ids = {name: user_id_of(context.context_field(config, name)) for name in user_metadata()}
+def ids_in_context(config: runs.Config, names: Iterable[str]) -> dict[str, str]:
+    """Return the ids in some fields of a run's `context=`, by name. No other field is read."""
+    ids = {name: user_id_of(context.context_field(config, name)) for name in names}
     return {name: user_id for name, user_id in ids.items() if user_id}
 
 

@@ -150,6 +150,7 @@ class Put:
             self.labels,
             is_parent_latest=parent.is_latest,
             state_user=self.tagger.user_in(new.values),
+            users=self.run.users if self.run else None,
         )
 
     def _discard_outdated_state(self, error: ConflictError) -> None:

@@ -23,11 +23,14 @@ from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     STATUS,
     UNORDERED,
+    USER_ATTRIBUTE,
     Labels,
+    attribute_value,
     sort_key_of,
 )
 from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
+    CONTEXT_USER_ID,
     ERROR,
     INTERRUPT,
     STOPPED,
@@ -41,6 +44,7 @@ from statehouse.integrations.langgraph._format.user_field import (
     state_user_name,
     user_id_of,
 )
+from statehouse.integrations.langgraph._runtime.fences import RunUsers
 
 _logger = logging.getLogger("statehouse")
 
@@ -61,6 +65,23 @@ def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str
     """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
     tags = () if graph.ns else config.get("tags") or ()
     return Labels.of([thread_metadata(graph.ns, metadata)], tags)
+
+
+def _declaration(users: RunUsers | None, added: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Return what a run adds to a thread to say that its first user came from a context."""
+    if users is None or not users.are_first:
+        return {}
+    return {USER_ATTRIBUTE: [*added.get(USER_ATTRIBUTE, ()), CONTEXT_USER_ID]}
+
+
+def _visitors(users: RunUsers | None) -> dict[str, list[str]]:
+    """Return the attribute to set for a run's visitors. The history keeps the earlier ones.
+
+    If they were added instead, enough clerks would push the owner out of the attributes.
+    """
+    if users is None or not users.visitors:
+        return {}
+    return {CONTEXT_USER_ID: [attribute_value(user_id) for user_id in users.visitors.values()]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,16 +145,18 @@ class Tagger:
         *,
         is_parent_latest: bool,
         state_user: str | None = None,
+        users: RunUsers | None = None,
     ) -> Tag:
         """Return the update for one attempt to commit a checkpoint.
 
         `is_parent_latest` means that the commit fails if the graph has changed since the parent.
-        `state_user` is the id that the user field has in this checkpoint.
+        `state_user` is the id that the user field has in this checkpoint. `users` are its run's.
         """
         if self._user_field is not None and state_user is not None:
             attributes = self._user_field.attributes_for(state_user, labels=labels)
         else:
             attributes = labels.attributes()
+        attributes |= _declaration(users, attributes)
         time = time_of_id(checkpoint_id)
         sort_key = sort_key_of(max(time, self._last_activity or time)) if time else None
         is_unknown = parent_id is not None and not is_parent_latest
@@ -151,7 +174,7 @@ class Tagger:
         if len(self._tagged) >= _REMEMBERED_MAX:
             self._tagged.clear()
         self._tagged[graph] = _Tagged(checkpoint_id, attributes, sort_key or 0)
-        own = {FRAMEWORK: [NAME]} | ({} if time else {UNORDERED: ["true"]})
+        own = {FRAMEWORK: [NAME]} | ({} if time else {UNORDERED: ["true"]}) | _visitors(users)
         cleared_at = await self._resumed_at(client, graph, checkpoint_id) if may_have_status else 0
 
         def tag(tx: AsyncTransaction) -> None:
@@ -170,14 +193,15 @@ class Tagger:
         *,
         state_user: str | None = None,
         unstored: Labels | None = None,
+        users: RunUsers | None = None,
     ) -> Tag:
         """Return the update for a task's writes. Parallel tasks add to the status in any order.
 
         `state_user` is the id that the task wrote to the user field. It counts at once, because no
         checkpoint gets it while a parallel task is interrupted or has failed.
 
-        `unstored` has the run's labels, if no checkpoint is known to have stored its users. The
-        first one may still fail, and `forget` must find these writes all the same.
+        `unstored` and `users` are the run's, if no checkpoint is known to have stored its users.
+        The first one may still fail, and `forget` must find these writes all the same.
         """
         added = unstored.attributes() if unstored and unstored.users else {}
         if self._user_field is not None and state_user:
@@ -188,14 +212,17 @@ class Tagger:
         if status is not None:
             added[STATUS] = [status]
             self._note_stop(graph.thread)
-        if not added:
+        added |= _declaration(users, added)
+        visitors = _visitors(users)
+        if not (added or visitors):
             return no_tag
         sort_key = sort_key_of(time) if time else None
 
         def tag(tx: AsyncTransaction) -> None:
             if status is not None:
                 tx.write(graph.thread, STOPPED, None)
-            tx.update_attributes(graph.thread, set={FRAMEWORK: NAME}, add=added, sort_key=sort_key)
+            own = {FRAMEWORK: [NAME]} | visitors
+            tx.update_attributes(graph.thread, set=own, add=added, sort_key=sort_key)
 
         return tag
 
