@@ -145,7 +145,7 @@ def test_a_history_file_proves_an_erasure_through_another_agent(admin, ctl, tmp_
     erased = admin.erase("cleo", everything=True)
     assert (erased.note_count, erased.shared_note_count) == (1, 1)
     file, witness = tmp_path / "loans.jsonl", tmp_path / "witness"
-    ctl("verify", "--witness", witness)
+    ctl("verify", "--witness", witness, "--new-witness")
     ctl("dump", "loans", "--history", "-o", file)
     assert "1 note that an erasure removed" in ctl("verify", "--file", file, "--witness", witness)
 

@@ -48,7 +48,7 @@ def _in_empty_directory(tmp_path, monkeypatch):
         "backup now.backup",
         "backup --stale now.backup",
         "verify",
-        "verify --witness witness",
+        "verify --witness witness --new-witness",
     ],
 )
 def test_a_command_refuses_and_leaves_no_file(mixed_url, command, capsys, tmp_path):

@@ -103,7 +103,7 @@ def loan(secure, witness, tmp_path, monkeypatch):
         commit_ts = admin.put("loan", "approval", {"amount": 80000})
         heads = [admin.head(operations.put("worker", "heartbeat", beat)) for beat in range(3)]
     Path("head.json").write_text(json.dumps(heads[0].to_dict()))
-    assert witness("--keep", "default")["created"]
+    assert witness("--keep", "default", "--new-witness")["created"]
     restart_a_day_later(secure, tmp_path, monkeypatch)
     with secure.client() as admin:
         admin.put("clock", "first", 1)
@@ -172,7 +172,7 @@ def test_a_kept_commit_cannot_be_passed_off_as_trimmed(secure, witness):
         loans.put("loan", "approval", "granted")
         withdrawal = loans.put("loan", "approval", "withdrawn")
         secure.wait_for(admin, admin.put("clock", "tick", 1))
-    assert not witness("--keep", "loans")["cannot_vouch"]
+    assert not witness("--keep", "loans", "--new-witness")["cannot_vouch"]
     shutil.copy("witness", "without-keep")
     for nodes in (secure.nodes[-1:], secure.nodes[:-1]):
         stop(secure)
@@ -203,7 +203,7 @@ def test_what_a_rule_has_trimmed_is_noticed_after_the_rule_is_deleted(
                 tx.put("loan", "other" if name == "unseen" else "approval", 1)
                 if name == "value":
                     tx.put("loan", "stays", 1)
-            assert witness("--witness", name, "--keep", name)["created"]
+            assert witness("--witness", name, "--keep", name, "--new-witness")["created"]
         clients["unseen"].put("loan", "approval", 1)
         for client in clients.values():
             client.put("loan", "approval", 2)
@@ -217,9 +217,9 @@ def test_what_a_rule_has_trimmed_is_noticed_after_the_rule_is_deleted(
             assert fault in witness("--witness", name)["fault"]
 
     # What was trimmed before a namespace was kept raises no alarm, and is not vouched for.
-    assert run(["verify", "--witness", "witness"]) == 0
+    assert run(["verify", "--witness", "witness", "--new-witness"]) == 0
     assert "cannot vouch for the trimmed commits" in capsys.readouterr().out
-    assert witness("--keep", "value", "--keep", "commit")["cannot_vouch"]
+    assert witness("--keep", "value", "--keep", "commit", "--new-witness")["cannot_vouch"]
     result = witness()
     assert (result["appended"], result["cannot_vouch"]) == (True, False)
 

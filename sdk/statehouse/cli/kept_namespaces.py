@@ -7,7 +7,7 @@ computes both again for the same part of the history. The file is small, and is 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
@@ -19,7 +19,7 @@ from statehouse_platform.files import sync, sync_directory
 from statehouse._shared import suggestions
 from statehouse._values.formatting import counted, one_line
 from statehouse._verify import GENESIS, Body, Link
-from statehouse.cli.witness import Witness, back_dated_error
+from statehouse.cli.witness import Witness, back_dated_error, require_contents
 from statehouse.errors import TrimmedError
 from statehouse.models.events import format_author
 
@@ -148,9 +148,13 @@ class KeptNamespaces:
     Use it while the witness is locked.
     """
 
-    def __init__(self, witness: Witness, names: Iterable[str]) -> None:
+    def __init__(self, witness: Witness, names: Sequence[str], *, may_create: bool) -> None:
         self._witness = witness
         self._path = witness.path.with_name(f"{witness.path.name}.kept")
+        if names and not may_create:
+            require_contents(self._path)
+        self.is_new = bool(names) and not self._path.exists()
+        """Whether this run starts the file."""
         self._saved = self._next = self._read()
         self._names = sorted({*names, *self._saved.namespaces})
         self._tally = self.new_tally()

@@ -183,9 +183,21 @@ def back_dated_error(commit_ts: int, earlier_ts: int) -> HistoryRewrittenError:
     return HistoryRewrittenError(f"{message} {earlier_ts}", commit_ts)
 
 
+def require_contents(path: Path) -> None:
+    """Fail if one of a witness's files is lost, since there is then nothing to compare with."""
+    if not (path.exists() and path.stat().st_size):
+        raise click.ClickException(
+            f"{path} is missing or empty, so nothing was checked. If it is lost, put a copy of it"
+            " back. To start it, trusting the history as it is now, run `verify --witness` once"
+            " with --new-witness"
+        )
+
+
 @contextmanager
-def locked_witness(path: Path) -> Iterator[Witness]:
-    """Open or create a witness in order to extend it, after any other run has finished."""
+def locked_witness(path: Path, *, may_create: bool) -> Iterator[Witness]:
+    """Open a witness in order to extend it, after any other run has finished."""
+    if not may_create:
+        require_contents(path)
     with path.open("a+b") as file:
         file.seek(0)  # Windows locks the byte at the current position.
         try:

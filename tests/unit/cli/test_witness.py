@@ -25,7 +25,7 @@ def extend(path, *history):
     for item in history:
         first, last = item if isinstance(item, tuple) else (item, item)
         links.append(Link(first, last, sha256(bytes(last)).digest(), isinstance(item, tuple)))
-    with locked_witness(path) as witness, witness.temporary_file() as new_hashes:
+    with locked_witness(path, may_create=True) as witness, witness.temporary_file() as new_hashes:
         counts = witness.compare(links, new_hashes)
         witness.append(new_hashes, "c-1")
     return counts
@@ -63,7 +63,7 @@ def test_a_second_run_waits_for_the_first(path, monkeypatch):
     is_waiting = Event()
     monkeypatch.setattr(output, "note", lambda _: is_waiting.set())
     with ThreadPoolExecutor() as pool:
-        with locked_witness(path) as first, first.temporary_file() as new_hashes:
+        with locked_witness(path, may_create=True) as first, first.temporary_file() as new_hashes:
             second = pool.submit(extend, path, 1, 2)
             assert is_waiting.wait(60)
             new_hashes.write(sha256(bytes(1)).digest())
@@ -84,7 +84,7 @@ def test_a_commit_must_not_be_older_than_an_earlier_one():
 
 def test_only_a_check_that_passed_appends(ctl, client, path, fail):
     first = client.put("a", "k", 1)
-    assert "Nothing was compared" in ctl("verify", "--witness", path).lines[-1]
+    assert "Nothing was compared" in ctl("verify", "--witness", path, "--new-witness").lines[-1]
     saved = path.read_bytes()
     offset = 64 + 32 * (first - 1)
     assert saved[offset : offset + 32] == client.head(first).chain_hash
@@ -106,7 +106,8 @@ def test_only_a_check_that_passed_appends(ctl, client, path, fail):
 def test_a_dump_and_its_head_are_checked_against_the_witness(ctl, client, path, tmp_path):
     dump = tmp_path / "dump"
     check = "verify", "--file", dump, "--witness", path
-    assert (ctl("dump", "a", "--history").code, ctl("verify", "--witness", path).code) == (0, 0)
+    assert ctl("dump", "a", "--history").code == 0
+    assert ctl("verify", "--witness", path, "--new-witness").code == 0
     client.put("a", "k", 1)
     head = client.head(client.put("b", "k", 1))
     assert "Warning" not in ctl("dump", "a", "--history", "--at", head.commit_ts, "-o", dump).err
@@ -120,3 +121,16 @@ def test_a_dump_and_its_head_are_checked_against_the_witness(ctl, client, path, 
     assert json.loads(ctl(*check, "-o", "json").out)["bad_commit_ts"] == head.commit_ts
     path.unlink()
     assert (ctl(*check).code, path.exists()) == (1, False)
+
+
+def test_a_witness_is_started_only_on_request_and_only_once(ctl, client, path):
+    client.put("a", "k", 1)
+    daily = "verify", "--witness", path
+    result = ctl(*daily)
+    assert (result.code, path.exists()) == (1, False)
+    assert "is missing or empty" in result.err
+    path.touch()
+    assert (ctl(*daily).code, path.read_bytes()) == (1, b"")
+    assert ctl(*daily, "--new-witness").code == 0
+    assert "Omit --new-witness" in ctl(*daily, "--new-witness").err
+    assert ctl(*daily).code == 0
