@@ -11,6 +11,12 @@ NAME_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of one value: JSON text or raw bytes."""
 
+DUMP_RECORD_CHARS_MAX: Final = 8 * VALUE_BYTES_MAX
+"""Characters of one key's record in a dump, or of one commit in a history file.
+
+It leaves room for indentation and escapes. Only the SDK enforces this.
+"""
+
 ATTACHMENT_BYTES_MAX: Final = 256 * 1024
 """Bytes of the attachment of one value, such as its vectors."""
 

@@ -1,9 +1,10 @@
 """Reads the text files that users write, such as tables and settings."""
 
+import io
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TextIO
+from typing import IO, Final, TextIO
 
 _ENCODING: Final = "utf-8-sig"
 """UTF-8, without the byte order mark that Windows programs may put first."""
@@ -41,8 +42,17 @@ def read_text(path: Path) -> str:
 @contextmanager
 def open_text(path: Path) -> Iterator[TextIO]:
     """Like `read_text`, for a file that may not fit in memory."""
+    with path.open("rb") as file, decoding(file, path) as text:
+        yield text
+
+
+@contextmanager
+def decoding(file: IO[bytes], name: object) -> Iterator[TextIO]:
+    """Like `open_text`, for a file that is open, and stays so."""
+    text = io.TextIOWrapper(file, _ENCODING)
     try:
-        with path.open(encoding=_ENCODING) as file:
-            yield file
+        yield text
     except UnicodeDecodeError:
-        raise NotUtf8Error(path) from None
+        raise NotUtf8Error(name) from None
+    finally:
+        text.detach()

@@ -265,15 +265,15 @@ def _write(
         for batch in batches:
             # `memory revert` must know an operator's write after an erasure too.
             note = batch.metadata or {"extra": markers.keep("actor")}
-            tx = client.begin_transaction(**settings.metadata | note)
-            tx.require_not_erased(agent, since=before.commit_ts)
-            for entry in batch.entries:
-                _buffer(tx, agent, entry, known_at.get(entry.key))
-            for ownership in () if commits else contents.ownerships:
-                tx.own(agent, ownership)
-            if batch is batches[-1] and contents.attributes:
-                tx.set_attributes(agent, contents.attributes, sort_key=contents.sort_key)
-            commits.append(tx.commit())
+            with client.begin_transaction(**settings.metadata | note) as tx:
+                tx.require_not_erased(agent, since=before.commit_ts)
+                for entry in batch.entries:
+                    _buffer(tx, agent, entry, known_at.get(entry.key))
+                for ownership in () if commits else contents.ownerships:
+                    tx.own(agent, ownership)
+                if batch is batches[-1] and contents.attributes:
+                    tx.set_attributes(agent, contents.attributes, sort_key=contents.sort_key)
+                commits.append(tx.commit())
             known_at |= {entry.key: commits[-1] for entry in batch.entries}
     except BaseException as error:  # including KeyboardInterrupt
         counts = [len(batch.entries) for batch in batches]

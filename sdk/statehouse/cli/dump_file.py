@@ -14,7 +14,6 @@ rest:
 from __future__ import annotations
 
 import base64
-import json
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -27,10 +26,13 @@ import msgspec
 
 from statehouse import Snapshot, StateResult
 from statehouse._shared import text_files
-from statehouse._values.numbers import InexactNumberError, exact_float
+from statehouse._values import codec
+from statehouse._values.embedding import Attached
+from statehouse._wire.requests import checked_name
 from statehouse.cli import output
-from statehouse.errors import ManagedKeyError, TrimmedError
-from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
+from statehouse.cli.json_stream import JsonStream, JsonStreamError
+from statehouse.errors import InvalidRequestError, ManagedKeyError, TrimmedError
+from statehouse.limits import DUMP_RECORD_CHARS_MAX, GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
 from statehouse.models import Ownership
 from statehouse.models.state import us_of_datetime, value_to_dict
 
@@ -251,22 +253,18 @@ def _metadata(client: Statehouse, agent: str, commit_ts: int) -> dict[str, str]:
 def parse(file: IO[bytes]) -> Dump:
     """Read a dump. Raises ClickException if it is malformed."""
     try:
-        document = json.loads(text_files.decode(file.read(), "FILE"), parse_float=exact_float)
-    except (text_files.NotUtf8Error, InexactNumberError) as error:
+        with text_files.decoding(file, "FILE") as text:
+            stream = JsonStream(text, DUMP_RECORD_CHARS_MAX)
+            document = _read_document(stream)
+            stream.end()
+    except text_files.NotUtf8Error as error:
         raise click.ClickException(f"{error}. Nothing was written") from None
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise click.ClickException(
-            f"FILE is not a JSON dump: {error}; create one with `statehousectl dump`, without "
-            "--history"
+            f"FILE is not a JSON dump: {error}. Nothing was written. Create one with"
+            " `statehousectl dump`, without --history"
         ) from None
-    if not isinstance(document, dict):
-        raise click.ClickException("FILE is not a dump: expected a JSON object")
     header = document.pop(_HEADER, {})
-    if isinstance(header, dict) and header.get("format", _FORMAT) != _FORMAT:
-        raise click.ClickException(
-            f"FILE has format {header['format']!r:.60}, but this release reads {_FORMAT}; nothing "
-            "was written. Use the release that wrote it, or a later one"
-        )
     entries = [_entry(key, record) for key, record in document.items()]
     try:
         ownerships = [Ownership(**fields) for fields in header.get("ownerships", ())]
@@ -277,17 +275,71 @@ def parse(file: IO[bytes]) -> Dump:
     return Dump(entries, ownerships, attributes, header.get("sort_key"), commits)
 
 
-def _entry(key: str, record: Any) -> Entry:
+def _read_document(stream: JsonStream) -> dict[str, Any]:
+    return {
+        key: _read_header(stream) if key == _HEADER else _read_record(stream, key)
+        for key in stream.names()
+    }
+
+
+def _read_header(stream: JsonStream) -> dict[str, Any]:
+    """Read `commits` record by record too, since it may hold a thread's whole history."""
+    header: dict[str, Any] = {}
+    for name in stream.names():
+        if name == "commits":
+            header[name] = [_read_commit(stream) for _ in stream.elements()]
+        else:
+            header[name] = stream.value()
+        if header.get("format", _FORMAT) != _FORMAT:
+            raise click.ClickException(
+                f"FILE has format {header['format']!r:.60}, but this release reads {_FORMAT};"
+                " nothing was written. Use the release that wrote it, or a later one"
+            )
+    return header
+
+
+def _read_commit(stream: JsonStream) -> dict[str, Any]:
+    commit: dict[str, Any] = {}
+    for name in stream.names():
+        if name == "written":
+            commit[name] = {key: _read_record(stream, key) for key in stream.names()}
+        else:
+            commit[name] = stream.value()
+    return commit
+
+
+def _read_record(stream: JsonStream, key: str) -> dict[str, Any]:
+    try:
+        record = stream.value()
+    except (JsonStreamError, UnicodeDecodeError):
+        raise
+    except ValueError as error:
+        raise _refusal(key, error) from None
     if not isinstance(record, dict) or "value" not in record:
-        raise click.ClickException(f"FILE is not a dump: {key!r} has no value")
+        raise click.ClickException(
+            f"FILE is not a dump: {key!r:.200} has no value. Nothing was written. Create one with"
+            " `statehousectl dump`, without --history"
+        )
+    return record
+
+
+def _refusal(key: str, error: Exception) -> click.ClickException:
+    return click.ClickException(f"key {key!r:.200} cannot be loaded: {error}. Nothing was written")
+
+
+def _entry(key: str, record: dict[str, Any]) -> Entry:
+    """Check all that a write would, so that a bad key does not stop the load halfway."""
     encoded = record.get("value_base64")
     try:
         value = record["value"] if encoded is None else base64.b64decode(encoded, validate=True)
         attachment = base64.b64decode(record.get("attachment", ""), validate=True)
     except (TypeError, ValueError) as error:
         raise click.ClickException(f"FILE is not a dump: {key!r} is not base64: {error}") from None
-    size = len(value) if isinstance(value, bytes) else len(json.dumps(value))
-    size += len(key.encode(errors="replace")) + len(attachment)
+    try:
+        size = len(checked_name(key, "it").encode())
+        size += codec.encode(Attached(value, attachment)).size_bytes
+    except InvalidRequestError as error:
+        raise _refusal(key, error) from None
     return Entry(key, value, attachment, size, ttl=_ttl(key, record.get("ttl_us")))
 
 

@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import IO, Any, NamedTuple
 
 from statehouse._verify import omits_operations
+from statehouse.limits import DUMP_RECORD_CHARS_MAX
 from statehouse.models.diff import same
 from statehouse.models.events import (
     CHANGE_TYPES,
@@ -29,6 +30,7 @@ KIND = "statehouse history"
 FORMAT = 4
 _READABLE_FORMATS = (3, FORMAT)
 """Format 3 has no notes apart from the body."""
+_HEADER_CHARS_MAX = 64 * 1024
 
 _EVENT_FIELDS = frozenset(
     [
@@ -82,7 +84,7 @@ def write(
 def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
     """Return the header and an iterator of events. Either step may raise HistoryFileError."""
     try:
-        header = _parse(1, next(iter(file), ""))
+        header = _parse(1, _line(file, 1, _HEADER_CHARS_MAX))
     except HistoryFileError as error:
         raise HistoryFileError(
             f"{error}; expected output of `statehousectl dump --history`"
@@ -107,12 +109,12 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
     count = 0
     agent_ids: set[str] = set()
     parents: dict[str, str] = {}
-    for number, line in enumerate(file, 2):
+    while line := _line(file, number := count + 2, DUMP_RECORD_CHARS_MAX):
         row = _parse(number, line)
         if "end" in row:
             if row["end"] != count:
                 raise HistoryFileError(f"expected {row['end']} events, found {count}")
-            if next(iter(file), ""):
+            if file.read(1):
                 raise HistoryFileError(f"unexpected data after the end marker on line {number}")
             agent_id = header["agent_id"]
             for other in _unrelated_agents(agent_id, agent_ids, parents):
@@ -156,6 +158,13 @@ def _unrelated_agents(agent_id: str, agent_ids: set[str], parents: dict[str, str
 
 def _write_line(file: IO[str], row: dict[str, Any]) -> None:
     file.write(json.dumps(row, separators=(",", ":")) + "\n")
+
+
+def _line(file: IO[str], number: int, chars_max: int) -> str:
+    line = file.readline(chars_max + 1)
+    if len(line) > chars_max:
+        raise HistoryFileError(f"line {number} is longer than {chars_max:,} characters")
+    return line
 
 
 def _parse(number: int, line: str) -> dict[str, Any]:

@@ -189,6 +189,22 @@ def test_invalid_dump_is_rejected_before_writing(ctl, client, ts, text):
     assert_nothing_written(client, after=ts(0))
 
 
+@pytest.mark.parametrize("value", ["NaN", "[-Infinity]", "1.000000000000000001", '"\\ud800"'])
+def test_a_value_that_cannot_be_stored_is_named_before_any_is_written(ctl, client, ts, value):
+    earlier = "".join(f'"k{number}": {{"value": 1}},' for number in range(300))
+    result = ctl("load", "a", "-", stdin=f'{{{earlier} "price": {{"value": {value}}}}}')
+    (message,) = result.err.splitlines()
+    assert message.startswith("Error: key 'price' cannot be loaded: ")
+    assert_nothing_written(client, after=ts(0))
+
+
+@pytest.mark.parametrize("command", [("load", "a"), ("verify", "--file")], ids=" ".join)
+def test_endless_input_that_is_no_dump_is_refused(ctl, command):
+    result = ctl(*command, "/dev/zero")
+    assert result.code == 1
+    assert "statehousectl dump" in result.err
+
+
 def test_dump_of_a_later_format_is_rejected_before_writing(ctl, client, ts):
     result = ctl("load", "a", "-", stdin='{"": {"format": 2}, "k": {"value": 1}}')
     assert result.code == 1

@@ -63,6 +63,7 @@ def test_round_trip():
     ("corrupt", "message"),
     [
         (lambda lines: [], "is not JSON"),
+        (lambda lines: ["\0" * 100_000], "line 1 is longer than 65,536 characters"),
         (lambda lines: ["[1]"], "line 1 is not a JSON object"),
         (lambda lines: ['{"a": {"value": 1}}'], "not a history file"),
         (lambda lines: [lines[0].replace('"format":4', '"format":5')], "unsupported format 5"),
