@@ -39,6 +39,7 @@ KINDS: tuple[type[Fault], ...] = (
     system_faults.SlowDisk,
     system_faults.ClockJump,
     corruption.CorruptFile,
+    corruption.DamageDatabaseLog,
     corruption.DeleteLogs,
     corruption.DeleteAllLogs,
     admin_operations.LeadershipTransfer,

@@ -106,8 +106,7 @@ class SlowDisk(Fault):
 
     def inject(self, cluster: Cluster) -> str:
         node = self.victim(cluster)
-        injections = [f"inject={call}:delay_exit={self._delay_us}" for call in SYNCS]
-        self._tracer = _trace(node, injections)
+        self._tracer = delay_syncs(node, self._delay_us)
         return f"{node.name}, {self._delay_us // 1000} ms per fsync"
 
     def heal(self, cluster: Cluster) -> None:
@@ -142,6 +141,11 @@ def transfer_leadership(cluster: Cluster, node: Node) -> None:
                 client.cluster.transfer_leadership(node.name)
         except StatehouseError:
             return
+
+
+def delay_syncs(node: Node, delay_us: int) -> subprocess.Popen[bytes]:
+    """Slow down every fsync of the node, until it or the returned process ends."""
+    return _trace(node, [f"inject={call}:delay_exit={delay_us}" for call in SYNCS])
 
 
 def _trace(node: Node, injections: list[str]) -> subprocess.Popen[bytes]:

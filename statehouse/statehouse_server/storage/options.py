@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from rocksdict import (
@@ -92,7 +93,7 @@ def set_cache_size(size_bytes: int) -> None:
     _caches = _Caches.of_size(size_bytes)
 
 
-def database(create: bool) -> Options:
+def database(create: bool, wal_directory: Path | None = None) -> Options:
     """Returns the database-wide options, which bound memory use regardless of database size.
 
     One limit covers the write buffers of all tables, and thus the WAL replayed at startup; the
@@ -105,6 +106,8 @@ def database(create: bool) -> Options:
     options.create_missing_column_families(create)
     options.set_error_if_exists(create)
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
+    if wal_directory is not None:
+        options.set_wal_dir(str(wal_directory))
     options.set_atomic_flush(True)
     options.set_paranoid_checks(True)
     options.set_db_write_buffer_size(_WRITE_BUFFERS_BYTES)

@@ -126,7 +126,8 @@ def test_compaction_step_starts_only_if_it_fits_and_needs_less_space_than_the_ta
 
 def test_a_failed_compaction_is_reported(database):
     fill(database, count=3)
-    (table_file,) = database.path.glob("*.sst")
+    (file,) = database.table_files(Table.RECORDS)
+    table_file = database.path / f"{file.number:06}.sst"
     write(database, {0: b"erased"})
     with table_file.open("r+b") as file:
         file.seek(15 * KIB)

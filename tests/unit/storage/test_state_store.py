@@ -329,7 +329,7 @@ class TestFormat:
         ("key", "row", "expected"),
         [
             (META_FORMAT, b"99", "format '99', and this release supports only"),
-            (META_FORMAT, None, "format none"),
+            (META_FORMAT, None, "has lost its metadata; remove this member"),
             (META_STATE, b"\xff", "corrupt: malformed state row"),
             (META_STATE, None, "has lost its metadata"),
             (
@@ -382,31 +382,42 @@ class TestCheckpoint:
         property_name = "rocksdb.num-entries-active-mem-table"
         assert {table.property_value(property_name) for table in store._database._tables} == {"0"}
 
-    def test_power_failure_between_two_table_flushes_leaves_a_consistent_state(
-        self, store, tmp_path, monkeypatch
-    ):
-        """Tables are flushed one by one, so the WAL must be complete and synced first."""
+    def test_a_flush_beside_a_writer_leaves_all_tables_at_the_same_commit(self, store, tmp_path):
         log = Log(store)
-        log.commit(*[write(f"k{n:03d}") for n in range(500)])
-        prepared_position, synced_sizes = store.position(), {}
-        real_sync = store._database.sync
+        log.commit(write("first"))
+        while not store.prepare_checkpoint():
+            log.commit(write(f"k{store.head.commit_ts}"))
+        store._database.stop_background_work()
+        assert len(wal_of(tmp_path / "state")) == 1
+        shutil.copytree(
+            tmp_path / "state", tmp_path / "crashed", ignore=shutil.ignore_patterns("*.log")
+        )
+        recovered = StateStore(tmp_path / "crashed", now_us=lambda: 1)
+        with closing(recovered), recovered.view() as view:
+            check_chain(view)
+            assert len(list(view.keys("default", "a"))) == recovered.head.commit_ts > 0
 
-        def sync():
-            real_sync()
-            synced_sizes.update({p.name: p.stat().st_size for p in wal_of(tmp_path / "state")})
-
-        monkeypatch.setattr(store._database, "sync", sync)
-        only_events = [store._database._tables[Table.EVENTS]]
-        monkeypatch.setattr(store._database, "_tables", only_events)
-        eventually(store.prepare_checkpoint, description="the events on disk")
-        shutil.copytree(tmp_path / "state", tmp_path / "crashed")
-        for path in wal_of(tmp_path / "crashed"):
-            os.truncate(path, synced_sizes.get(path.name, 0))
-        with closing(StateStore(tmp_path / "crashed", now_us=lambda: 1)) as recovered:
-            assert recovered.position() == prepared_position
-            with recovered.view() as view:
-                check_chain(view)
-                assert len(list(view.keys("default", "a"))) == 500
+    @pytest.mark.parametrize(
+        "flush",
+        [
+            lambda store, path: store.copy(path),
+            lambda store, _path: eventually(store.prepare_checkpoint, description="the flush"),
+            lambda store, _path: store.compact_erased(after=0),
+            lambda store, _path: store.compact_trimmed(),
+        ],
+        ids=["backup", "snapshot", "erasure", "purge"],
+    )
+    def test_a_write_stall_fails_nothing_that_flushes(self, store, tmp_path, flush):
+        log, events = Log(store), store._database._tables[Table.EVENTS]
+        events.set_options({"level0_file_num_compaction_trigger": "100"})
+        for key in "ab":
+            log.commit(write(key))
+            store._database.flush()
+        log.commit(write("c"))
+        events.set_options({"level0_stop_writes_trigger": "2"})
+        assert events.property_value("rocksdb.is-write-stopped") == "1"
+        flush(store, tmp_path / "copy")
+        assert store._database.wal_files() == {}
 
     def test_installed_checkpoint_survives_a_restart(self, store, tmp_path):
         Log(store).commit(write("k"))

@@ -24,8 +24,10 @@ from statehouse_server.core.keys import (
     number_of,
 )
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
+from statehouse_server.logs import Log
 from statehouse_server.storage.database import WRITTEN_BY_READERS, Database
 from statehouse_server.storage.files.directory import StoreDirectory, database_in_use
+from statehouse_server.storage.gaps import cut_at_gap
 from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.table_rows import (
     REPLACE_MEMBER,
@@ -33,6 +35,8 @@ from statehouse_server.storage.table_rows import (
     StoreFailedError,
     StoreOpenError,
 )
+
+_log = Log("storage")
 
 
 def make_database(directory: StoreDirectory) -> None:
@@ -64,6 +68,11 @@ def open_database(
     the other arguments.
     """
     check_files(path, min_index)
+    if dropped := cut_at_gap(path, lambda earlier: _read(earlier, min_index)):
+        _log.warning(
+            "The database's log has a gap; the writes after it are applied again from the Raft log",
+            dropped=", ".join(map(str, dropped)),
+        )
     database = Database(path, reserve_bytes=reserve_bytes, pause_compactions=pause_compactions)
     try:
         return database, *_read(database, min_index)
@@ -101,16 +110,17 @@ def _read(database: Database, min_index: int) -> tuple[State, bytes]:
     """Reads the state and configuration; StoreOpenError if unsupported or corrupt."""
     try:
         version = database.get(Table.META, META_FORMAT)
-        if version != str(STORE_FORMAT).encode():
-            format_name = "none" if version is None else repr(version.decode(errors="replace"))
+        if version is not None and version != str(STORE_FORMAT).encode():
             raise StoreOpenError(
-                f"the database in {database.path} has format {format_name}, and this release "
-                f"supports only {STORE_FORMAT}; run the version that wrote it"
+                f"the database in {database.path} has format {version.decode(errors='replace')!r}, "
+                f"and this release supports only {STORE_FORMAT}; run the version that wrote it"
             )
         row = database.get(Table.META, META_STATE)
         configuration = database.get(Table.META, META_CONFIGURATION)
-        if row is None or configuration is None:
-            raise StoreOpenError(f"the database in {database.path} has lost its metadata")
+        if version is None or row is None or configuration is None:
+            raise StoreOpenError(
+                f"the database in {database.path} has lost its metadata; {REPLACE_MEMBER}"
+            )
         state = codec.decode_state(row)
         if state.index < min_index:
             raise StoreOpenError(
@@ -168,6 +178,7 @@ def examine(directory: Path, scratch: Path, *, with_wal: bool = True) -> tuple[S
         elif with_wal or file.suffix != ".log":
             (scratch / file.name).symlink_to(file)
     try:
+        cut_at_gap(scratch, lambda _earlier: None)
         return read_state(scratch)
     except StoreOpenError as error:
         raise StoreOpenError(str(error).replace(str(scratch), str(source))) from error

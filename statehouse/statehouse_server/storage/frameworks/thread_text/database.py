@@ -31,6 +31,7 @@ from statehouse_server.core.keys import Table, u64
 from statehouse_server.storage import compaction
 from statehouse_server.storage.compaction import CompactionError, KeyRange
 from statehouse_server.storage.database import Database
+from statehouse_server.storage.gaps import has_gap
 from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.table_rows import Row, Rows, StoreFailedError, StoreOpenError
 
@@ -103,6 +104,8 @@ class TextDatabase:
     def _open(self, history: Rows) -> None:
         if not manifest_is_complete(self.path):
             raise StoreOpenError("its list of files is incomplete")
+        if has_gap(self.path):
+            raise StoreOpenError("its write-ahead log has a gap")
         self._database = self._open_files(create=False)
         stored = msgpack.decode(self._database.get(_TABLE, _PROGRESS) or b"", type=_Progress)
         if stored.format != _FORMAT:
