@@ -120,7 +120,7 @@ def test_outcome_does_not_release_the_lease_of_another_worker(client, agent_id):
 def test_different_arguments_under_the_same_key_are_rejected(client, agent_id):
     bank = Bank()
     client.effect(agent_id, "r", "charge", bank.charge, arguments={"cents": 5})
-    with pytest.raises(InvalidRequestError, match="use a different key= for different arguments"):
+    with pytest.raises(InvalidRequestError, match="It has happened"):
         client.effect(agent_id, "r", "charge", bank.charge, arguments={"cents": 6})
     assert bank.charges == [1]
 

@@ -2379,11 +2379,12 @@ class AsyncStatehouse:
             type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
             arguments: Any value that `put` accepts as JSON. It is recorded, and must be equal at
-                every attempt.
+                every attempt, apart from a model's new fields that have their defaults.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen. None is trusted only once
                 the interrupted attempt's `ttl` has passed; the call waits for that, and asks again.
+                False, zero or an empty answer raises EffectUnknownError.
             failures: Exceptions that mean the effect did not happen. They are recorded, and
                 raised as EffectFailedError by this call and all later ones. Any other exception is
                 recorded and re-raised, and leaves the outcome unknown.

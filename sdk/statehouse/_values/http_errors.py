@@ -1,83 +1,191 @@
-"""Cuts the credentials out of the URLs that HTTP libraries quote in their errors.
+"""Gives the text to store for an error, without what HTTP libraries say about a request.
 
-The application never chose to put these into a message, and a stored error stays in history.
-The libraries are recognised by the names of their packages, so none of them is imported.
+Their messages quote paths, queries, headers and bodies, any of which can be a credential, and a
+stored error stays in history. So such a message is never stored. A summary stands for it: the
+class, the method, the scheme and host, and the status. An application's own error keeps its text,
+and the summary replaces only what it quotes of an HTTP error that led to it, or of that URL.
 """
 
+import json
 import re
-from collections.abc import Iterator
-from contextlib import suppress
-from operator import attrgetter
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from functools import cache
+from itertools import takewhile
+from operator import eq
 from typing import Final
+from urllib.parse import quote, unquote
 
-_LIBRARIES: Final = frozenset(
-    {"aiohttp", "http", "httpcore", "httpcore2", "httpx", "httpx2", "requests", "urllib", "urllib3"}
-)
-_URL_ATTRIBUTES: Final = attrgetter("request.url"), attrgetter("url")
-_REDACTED: Final = "<redacted>"
+from statehouse._values.http_requests import is_http_error, read_texts, safe_details, urls_of
+
+_QUOTE_START_CHARS: Final = 24
+"""So much of a message makes a quote, because an application may have shortened it."""
+_ESCAPE_LEVELS: Final = 3
+"""How often a quote may have been escaped, as by the `repr` of each error that wraps it."""
 
 # The user goes too, because many services take a token in its place.
 _USER_AND_PASSWORD: Final = re.compile(r"(?<=://)[^\s/?\"]+(?=@)")
-_ADDRESS_AND_QUERY: Final = re.compile(
+_URL: Final = re.compile(
     r"""
-    (?<![^\s'"]) (?P<address> [^\s'"?]* ) \?      # urllib3 quotes no scheme or host.
-    (?P<query>
+    (?P<address>
+        (?: https?://
+          | (?: (?<![\w.:@\\-]) | (?<=\\n) ) [\w.:@-]* (?=[/?])   # It may lack a scheme or host.
+        )
+        (?: (?!https?://) [^\s'"\\?] | \\*'(?=\w) )*
+    )
+    (?: \? (?P<query>
         (?: [^\s"\\]
           | \\+'                                  # An apostrophe is legal, and `repr` escapes it.
           | (?:[ ][^\s'"\\&]+){1,20} &            # A URL may have been rejected for its spaces.
         )+
-    )
+    ) )?
     """,
     re.VERBOSE,
 )
-_CLOSING_PUNCTUATION: Final = "\\'),.>"
+_ADDRESS: Final = re.compile(
+    r"(?P<scheme>[^/]*://)? (?:[^/]*@)? (?P<host>[^/:]*) (?P<port>[^/]*) (?P<path>[\w/%.:~@-]*)",
+    re.VERBOSE,
+)
+_ENDS_A_URL: Final = re.compile(r"""[\s'"\\]""")
+_CUT_OFF_URL: Final = re.compile(r"""(?:https?://|(?<=://))[^\s'"]*""")
+_CLOSING_PUNCTUATION: Final = "\\'),.>:;]"
 
 
-def without_url_secrets(text: str, error: BaseException) -> str:
-    """Return a text that describes `error`, without the queries and passwords of failed requests.
+def safe_str(error: BaseException) -> str:
+    """Return what to store for `str(error)`."""
+    return safe_details(error) if is_http_error(error) else _without_quotes(str(error), error)
 
-    The text is unchanged unless an HTTP library raised the error, one of its causes, or a member of
-    its group. A link to an address that none of those errors names keeps its query.
-    """
-    descriptions = [_describe(each) for each in _with_causes(error) if _is_from_http_library(each)]
-    if not descriptions:
+
+def safe_repr(error: BaseException) -> str:
+    """Return what to store for `repr(error)`."""
+    if not is_http_error(error):
+        return _without_quotes(repr(error), error)
+    details = safe_details(error)
+    return f"{type(error).__name__}({details and repr(details)})"
+
+
+def without_failed_urls(text: str, error: BaseException) -> str:
+    """Return a text with summaries in place of the URLs of the requests that led to an error."""
+    causes = _http_causes(error)
+    return _FailedUrls(causes).replace(text) if causes else text
+
+
+def _without_quotes(text: str, error: BaseException) -> str:
+    causes = _http_causes(error)
+    if not causes:
         return text
-    requested = "\n".join(descriptions)
+    # URLs go first, and from the messages too. Otherwise the quote of a similar request would be
+    # replaced only up to the first difference in its URL.
+    urls = _FailedUrls(causes)
+    summaries: dict[str, str] = {}
+    for cause, summary in causes:
+        for message in _escaped_forms(_messages_of(cause)):
+            summaries.setdefault(urls.replace(message), summary)
+    return _replace_quotes(urls.replace(text), summaries)
 
-    def without_query(match: re.Match[str]) -> str:
-        address, query = match["address"], match["query"].rstrip(_CLOSING_PUNCTUATION)
-        is_url = bool(query) and ("/" in address or "=" in query)
-        host_and_path = address.rpartition("://")[2].rpartition("@")[2]
-        if not is_url or host_and_path not in requested:
-            return match[0]
-        return f"{address}?{_REDACTED}{match['query'].removeprefix(query)}"
 
-    return _USER_AND_PASSWORD.sub(_REDACTED, _ADDRESS_AND_QUERY.sub(without_query, text))
+def _replace_quotes(text: str, summaries: dict[str, str]) -> str:
+    """Replace each message, or as much of its beginning as the text has, by its summary."""
+    if not summaries:
+        return text
+    messages, longest = sorted(summaries), max(map(len, summaries))
+    starts = re.compile("|".join({re.escape(each[:_QUOTE_START_CHARS]) for each in messages}))
+    parts: list[str] = []
+    position = 0
+    while match := starts.search(text, position):
+        rest = text[match.start() : match.start() + longest]
+        # In sorted order, the message that agrees with the text for longest is next to it.
+        index = bisect_left(messages, rest)
+        neighbors = messages[max(index - 1, 0) : index + 1]
+        length, message = max((_common_length(each, rest), each) for each in neighbors)
+        parts += text[position : match.start()], summaries[message]
+        if message.startswith("<", length) and (cut_off := _CUT_OFF_URL.match(rest, length)):
+            length = cut_off.end()  # Too little of the URL is left to have been recognised.
+        position = max(match.start() + len(rest[:length].rstrip()), match.end())
+    return "".join(parts) + text[position:]
+
+
+def _common_length(first: str, second: str) -> int:
+    return sum(takewhile(bool, map(eq, first, second)))
+
+
+class _FailedUrls:
+    """Finds the URLs of failed requests in a text, also if shortened or escaped."""
+
+    def __init__(self, causes: list[tuple[BaseException, str]]) -> None:
+        self._summaries: dict[str, str] = {}
+        """By the text of everything in which an error names its request."""
+        self._irregular: set[str] = set()
+        """URLs with a character that usually ends one, such as a space."""
+        for cause, summary in causes:
+            urls = set(urls_of(cause))
+            named = "\n".join([*urls, *_messages_of(cause)])
+            self._summaries.setdefault(f"{named}\n{unquote(named)}".lower(), summary)
+            self._irregular |= _escaped_forms(filter(_ENDS_A_URL.search, urls))
+        self._summary_of = cache(self._find_summary)
+
+    def replace(self, text: str) -> str:
+        for url in sorted(self._irregular, key=len, reverse=True):
+            text = text.replace(url, _ENDS_A_URL.sub(lambda match: quote(match[0]), url))
+        return _URL.sub(self._replacement, _USER_AND_PASSWORD.sub("<redacted>", text))
+
+    def _replacement(self, match: re.Match[str]) -> str:
+        url = match[0].rstrip(_CLOSING_PUNCTUATION)
+        summary = self._summary_of(url)
+        return summary + match[0].removeprefix(url) if summary else match[0]
+
+    def _find_summary(self, url: str) -> str:
+        address, _, query = url.lower().partition("?")
+        scheme, host, port, path = _ADDRESS.findall(address)[0]
+        is_address = bool(scheme or port) or not host or "." in host  # Unlike `and/or`.
+        has_path = is_address and len(path) > 1
+        if not (has_path or (query and ("/" in address or "=" in query))):
+            return ""
+        # Up to an escape, which the libraries may write otherwise.
+        path = path.partition("%")[0].rstrip(".:")
+        found = (each for named, each in self._summaries.items() if path in named and host in named)
+        return next(found, "")
+
+
+def _http_causes(error: BaseException) -> list[tuple[BaseException, str]]:
+    """Return each HTTP error that led to an error, with its summary, the outermost first."""
+    return [(each, _summary(each)) for each in _with_causes(error) if is_http_error(each)]
+
+
+def _summary(error: BaseException) -> str:
+    return "<" + ": ".join(filter(None, [type(error).__name__, safe_details(error)])) + ">"
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and all that led to it. `from None` hides a cause, but not its quoted text."""
     seen: set[int] = set()
-    pending: list[BaseException | None] = [error]
+    pending: list[object] = [error]
     while pending:
         current = pending.pop()
-        if current is None or id(current) in seen:
+        if not isinstance(current, BaseException) or id(current) in seen:
             continue
         seen.add(id(current))
         yield current
         pending += current.__cause__, current.__context__
+        for argument in current.args:
+            pending += argument if isinstance(argument, list | tuple) else [argument]
         if isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
 
 
-def _is_from_http_library(error: BaseException) -> bool:
-    return any(str(kind.__module__).partition(".")[0] in _LIBRARIES for kind in type(error).__mro__)
+def _messages_of(error: BaseException) -> list[str]:
+    """Return the texts that an application may quote. A short argument could be any word."""
+    arguments = read_texts(error.args, [str])
+    long_arguments = [each for each in arguments if len(each) >= _QUOTE_START_CHARS]
+    unencodable = [error.object] if isinstance(error, UnicodeEncodeError) else []
+    return [*read_texts([error], [str, repr]), *long_arguments, *unencodable]
 
 
-def _describe(error: BaseException) -> str:
-    """Return every text in which an error may name its request."""
-    texts = []
-    for read in (str, repr, *_URL_ATTRIBUTES):
-        with suppress(Exception):  # httpx raises RuntimeError if the error has no request.
-            texts.append(str(read(error)))
-    return "\n".join(texts)
+def _escaped_forms(texts: Iterable[str]) -> set[str]:
+    """Return texts as they are, and as they appear inside a `repr` or a JSON string."""
+    forms = set(texts)
+    for _ in range(_ESCAPE_LEVELS):
+        for text in list(forms):
+            # `repr` escapes an apostrophe only if the string also has a quotation mark.
+            forms |= {repr(text)[1:-1], repr(text + '"')[1:-2], json.dumps(text)[1:-1]}
+    return forms

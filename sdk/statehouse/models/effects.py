@@ -40,8 +40,9 @@ class Effect(Model):
             case the effect may have finished.
         result: The action's result, if the state is `done`.
         error: The class and message of the exception that the attempt raised, if any, such as
-            `CardDeclined: no funds`, or the text that was passed to `effects.resolve`. If the state
-            is `done`, it is empty or says why the result could not be stored.
+            `CardDeclined: no funds`, or the text that was passed to `effects.resolve`. An HTTP
+            library's message is replaced by a summary. If the state is `done`, it is empty or says
+            why the result could not be stored.
         commit_ts: The commit that recorded this state.
         idempotency_key: The key passed to the action.
     """

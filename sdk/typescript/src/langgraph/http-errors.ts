@@ -1,28 +1,69 @@
 /**
- * Cuts the credentials out of the URLs that HTTP libraries quote in their errors.
+ * Gives what to store for an error, without what HTTP libraries say about a request.
  *
- * The application never chose to put these into a message, and a stored error stays in history.
- * LangGraph.js gives a saver only an error's name and message, so the name must tell its origin.
+ * Their messages quote paths, queries, headers and bodies, any of which can be a credential, and a
+ * stored error stays in history. LangGraph.js gives a saver only an error's name and message, so
+ * these must tell its origin.
  */
 
-/** `fetch` throws a `TypeError`. The others are usual in libraries such as node-fetch and got. */
-const HTTP_ERROR_NAME = /^(Type|Fetch|HTTP|Request|Timeout|Network|Axios|Gaxios)Error$/;
+/** Only HTTP clients use these names, so a summary replaces the whole message. */
+const HTTP_ERROR_NAME = /^(Fetch|HTTP|Axios|Gaxios)Error$/;
+/** `fetch` throws a `TypeError`, but so does any bug, whose message must stay. */
+const SHARED_ERROR_NAME = /^(Type|Request|Timeout|Network)Error$/;
 const REDACTED = "<redacted>";
-/** The user goes too, because many services take a token in its place. */
-const USER_AND_PASSWORD = /(?<=:\/\/)[^/?]+(?=@)/;
+
+/** The words before a URL in the messages of `fetch`, node-fetch, got and ky. */
+const BEFORE_URL = [
+  "Failed to parse URL from ",
+  "a URL that includes credentials: ",
+  "request to (?=\\S+ failed, reason)",
+  "invalid json response body at ",
+  "Request (?:failed with|timed out)[^:\\n]{0,80}: [A-Z]{3,7} ",
+].join("|");
+const QUOTED_URL = new RegExp(`(${BEFORE_URL})(\\S+)`, "g");
+/** In a library's own message the URL is last, and may have been rejected for its spaces. */
+const FINAL_URL = new RegExp(`(${BEFORE_URL})(.+)`, "s");
+const QUOTED_HEADER = /(Headers\.\w+: ).*?( is an invalid header (?:name|value)|$)/gs;
+const NODE_FETCH_HEADER = /^.*( is not a legal HTTP header (?:name|value))/s;
+const URL_IN_TEXT = /:\/\/|^[^/?]*\/[^?]*\?./;
+
+const ORIGIN =
+  /\b((?:http|ws)s?:\/\/)(?:[^\s/?"]*@)?((?:[\w.-]+|\[[\da-f:.]+\])(?::\d+)?)(?![\w:@.-])/i;
+const METHOD = /\b(?:GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS)(?= https?:)/;
+const STATUS = /\b(?:status|response)(?: code)? ([1-5]\d\d)\b/i;
 
 /** Return what to store for a task's error, which LangGraph gives as `{ name, message }`. */
-export function withoutUrlSecrets(error: unknown): unknown {
+export function storableError(error: unknown): unknown {
   const { name, message } = (error ?? {}) as Record<string, unknown>;
-  if (typeof message !== "string" || !HTTP_ERROR_NAME.test(String(name))) return error;
-  const redacted = message.replace(/[^\s"]+/g, redactWord);
-  return redacted === message ? error : { ...(error as object), name, message: redacted };
+  if (typeof message !== "string") return error;
+  const safe = safeMessage(String(name), message);
+  return safe === message ? error : { ...(error as object), name, message: safe };
 }
 
-function redactWord(word: string): string {
-  const [address = "", query] = word.split("?", 2);
-  if (!address.includes("/")) return word;
-  return query
-    ? `${address.replace(USER_AND_PASSWORD, REDACTED)}?${REDACTED}`
-    : word.replace(USER_AND_PASSWORD, REDACTED);
+function safeMessage(name: string, message: string): string {
+  if (HTTP_ERROR_NAME.test(name)) return summaryOf(message);
+  const withoutHeaders = message.replace(QUOTED_HEADER, `$1${REDACTED}$2`);
+  if (!SHARED_ERROR_NAME.test(name)) return withoutHeaders.replace(QUOTED_URL, withOriginOnly);
+  return withoutHeaders
+    .replace(NODE_FETCH_HEADER, `${REDACTED}$1`)
+    .replace(FINAL_URL, withOriginOnly)
+    .replace(/[^\s"]+/g, (word) => (URL_IN_TEXT.test(word) ? originOf(word) || REDACTED : word));
+}
+
+/** Return as much as the message has of a text such as `POST https://bank.example, status 503`. */
+function summaryOf(message: string): string {
+  const request = `${METHOD.exec(message)?.[0] ?? ""} ${originOf(message)}`.trim();
+  const status = STATUS.exec(message)?.[1];
+  return [request, status && `status ${status}`].filter(Boolean).join(", ");
+}
+
+function withOriginOnly(_quote: string, before: string, url: string): string {
+  return before + (originOf(url) || REDACTED);
+}
+
+/** Return the scheme and host of the first URL, unless they are part of another's path or query. */
+function originOf(text: string): string {
+  const match = ORIGIN.exec(text);
+  const isFirst = match !== null && !/[/?]/.test(text.slice(0, match.index));
+  return isFirst ? `${match[1]}${match[2]}` : "";
 }

@@ -96,15 +96,50 @@ print(file.decode(), official(Serialized(type(file).__name__, b""), is_javascrip
 
 async function storedMessage(node: () => object): Promise<string> {
   const graph = graphOf(connect(), node);
-  await expect(graph.invoke({ file: 1 }, THREAD)).rejects.toThrow("key=s3cret");
+  await expect(graph.invoke({ file: 1 }, THREAD)).rejects.toThrow("s3cret");
   return ((await graph.getState(THREAD)).tasks[0]!.error as Error).message;
 }
 
-test("the URL in an error of fetch is stored without its password and query", async () => {
-  const url = `${gateway.url.replace("//", "//ada:hunter2@")}/pay?key=s3cret`;
-  const message = await storedMessage(() => fetch(url));
-  expect(message).toContain(`${gateway.url.replace("//", "//<redacted>@")}/pay?<redacted>`);
-  expect(message).not.toMatch(/hunter2|s3cret/);
+const secretUrl = () => `${gateway.url}/s3cret/pay?text=a b&key=s3cret`;
+const FAILED_FETCHES = {
+  "a password": () => fetch(secretUrl().replace("//", "//ada:s3cret@").replace(" ", "+")),
+  "no scheme": () => fetch("sms.invalid/s3cret"),
+  "a header": () => fetch(gateway.url, { headers: { authorization: "s3cret\ns3cret" } }),
+};
+
+test.each(Object.entries(FAILED_FETCHES))("fetch's error for %s has no key", async (_, send) => {
+  const own = await storedMessage(send);
+  expect(own).not.toContain("s3cret");
+  const wrap = (error: Error) => Promise.reject(new Error(`no SMS: ${error.message} (a/b)`));
+  expect(await storedMessage(() => send().catch(wrap))).toBe(`no SMS: ${own} (a/b)`);
+});
+
+test("fetch's error keeps the scheme and host", async () => {
+  const message = await storedMessage(() => fetch(secretUrl().replace("//", "//ada:s3cret@")));
+  expect(message.split(" ").at(-1)).toBe(gateway.url);
+});
+
+test.each([
+  [
+    "HTTPError",
+    "Request failed with status code 503 s3cret: POST https://sms.example/s3cret",
+    "POST https://sms.example, status 503",
+  ],
+  [
+    "FetchError",
+    "invalid json response body at https://sms.example:81/s3cret reason: s3cret",
+    "https://sms.example:81",
+  ],
+  ["GaxiosError", "the key s3cret is not valid", ""],
+  [
+    "RequestError",
+    "no answer from https://a:s3cret@sms.example/s3cret",
+    "no answer from https://sms.example",
+  ],
+  ["TypeError", "s3cret is not a function", "s3cret is not a function"],
+])("what is stored of a %s", async (name, message, stored) => {
+  const error = Object.assign(new Error(message), { name });
+  expect(await storedMessage(() => Promise.reject(error))).toBe(stored);
 });
 
 test("a link in the application's own error is kept", async () => {

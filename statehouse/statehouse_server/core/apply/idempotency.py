@@ -169,7 +169,8 @@ def _reused(use: Use) -> Rejected:
     return Rejected(
         Reason.IDEMPOTENCY_KEY_REUSED.value,
         f"this idempotency key already committed at commit_ts {use.commit_ts}, with different "
-        "writes; this call wrote nothing: use a new key for a new request",
+        "writes; this call wrote nothing: read that commit, and if it was for the same request, "
+        "treat the request as done",
         earliest=use.commit_ts,
     )
 

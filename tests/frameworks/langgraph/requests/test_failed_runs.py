@@ -1,13 +1,8 @@
-"""What a run that fails or is cancelled stores: its model calls, and no key from a URL."""
+"""What a run that fails or is cancelled stores of its model calls."""
 
 import asyncio
-import socket
-import urllib.request
-from contextlib import suppress
 
-import httpx
 import pytest
-import requests
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessageChunk
 from langchain_core.outputs import ChatGenerationChunk
@@ -17,8 +12,6 @@ from statehouse.integrations.langgraph._decoder.requests import read_step_record
 
 from statehouse import AsyncStatehouse, conversations
 from tests.frameworks.support.model_requests_support import config_of
-
-KEY = "madeupkey4f9c2b7e"
 
 
 class Stalling(BaseChatModel):
@@ -71,85 +64,3 @@ async def test_a_cancelled_run_that_commits_at_its_exit_keeps_its_call(statehous
     # `forget` finds the requests that may quote a memory by its readers.
     readers = conversations.impact(statehouse, "store/policy", ":limit").readers
     assert {reader.agent_id for reader in readers} == {"t"}
-
-
-@pytest.fixture
-def closed_url():
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{unused.getsockname()[1]}/send"
-
-
-def unavailable(url):
-    transport = httpx.MockTransport(lambda _: httpx.Response(503))
-    with httpx.Client(transport=transport) as http:
-        http.get(url).raise_for_status()
-
-
-def with_requests(url):
-    with requests.Session() as session:
-        session.trust_env = False
-        session.get(url)
-
-
-def quoted(url):
-    try:
-        unavailable(url)
-    except httpx.HTTPError as error:
-        raise RuntimeError(f'"send" failed: {error!r}') from None
-
-
-def in_a_group(url):
-    errors = []
-    try:
-        unavailable(url)
-    except httpx.HTTPError as error:
-        errors.append(error)
-    raise ExceptionGroup(f"could not send: {errors[0]}", errors)
-
-
-FAILURES = {
-    "query": lambda url: unavailable(f"{url}?api_key={KEY}"),
-    "password": lambda url: unavailable(url.replace("//", f"//ada:{KEY}@")),
-    "apostrophe": lambda url: quoted(f"{url}?text=it's&key={KEY}"),
-    "no connection": lambda url: with_requests(f"{url}?key={KEY}"),
-    "no scheme": lambda _: with_requests(f"sms.invalid/send?key={KEY}"),
-    "space": lambda url: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-        f"{url}?text=hello to you&key={KEY}"
-    ),
-    "group": lambda url: in_a_group(f"{url}?key={KEY}"),
-}
-
-
-@pytest.mark.parametrize("failure", FAILURES.values(), ids=FAILURES)
-@pytest.mark.parametrize("caller", ["effect", "invoke", "ainvoke"])
-def test_the_key_in_a_failed_url_is_not_stored(statehouse, closed_url, failure, caller):
-    def fail(_):
-        failure(closed_url)
-
-    with StatehouseSaver(statehouse) as saver:
-        graph, arguments = graph_of(fail).compile(saver), ({"messages": ["Hi"]}, config_of())
-        calls = {
-            "effect": lambda: statehouse.effect("sms", "run", "send", fail),
-            "invoke": lambda: graph.invoke(*arguments),
-            "ainvoke": lambda: asyncio.run(graph.ainvoke(*arguments)),
-        }
-        with pytest.raises(Exception, match=KEY):
-            calls[caller]()
-    assert is_stored(statehouse, "/send")
-    assert not is_stored(statehouse, KEY)
-
-
-def test_other_text_of_an_error_stays(statehouse):
-    advice = "Why? See https://help.example.com/declines?code=51, or ask ada@example.com"
-
-    def send():
-        try:
-            unavailable(f"https://sms.example.com/send?key={KEY}")
-        except httpx.HTTPError as error:
-            raise ValueError(f"({error.request.url}) failed. {advice}") from error
-
-    with suppress(ValueError):
-        statehouse.effect("sms", "run", "send", send)
-    (effect,) = statehouse.effects.list_unknown("sms")
-    assert effect.error == f"ValueError: (https://sms.example.com/send?<redacted>) failed. {advice}"

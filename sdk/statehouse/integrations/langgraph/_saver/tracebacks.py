@@ -10,6 +10,8 @@ import textwrap
 import traceback
 from typing import Final
 
+from statehouse._values.http_errors import without_failed_urls
+
 _CHARS_MAX: Final = 16_000
 _ERRORS_MAX: Final = 100
 """A group can have thousands of members, or be nested deeply."""
@@ -20,7 +22,8 @@ _CONTEXT: Final = "\nDuring handling of the above exception, another exception o
 
 def format_without_messages(error: BaseException) -> str:
     """Return an error's traceback in Python's layout. This reads the source files."""
-    text = _with_causes(error, seen=set())
+    # A line of code can spell out the URL.
+    text = without_failed_urls(_with_causes(error, seen=set()), error)
     return text if len(text) <= _CHARS_MAX else "...\n" + text[-_CHARS_MAX:]
 
 

@@ -1,0 +1,207 @@
+"""An HTTP library's error is stored as a summary, by effects, failed runs and tracebacks."""
+
+import asyncio
+import base64
+import json
+import socket
+import threading
+import urllib.request
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+
+import httpx
+import pytest
+import requests
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse._values.http_errors import safe_repr, safe_str
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from statehouse import AsyncStatehouse
+from tests.frameworks.support.model_requests_support import config_of
+
+KEY = "madeupkey4f9c2b7e"
+MARKERS = KEY[:9], KEY[9:], base64.b64encode(f"ada:{KEY}".encode()).decode()
+ADVICE = "Why? See https://help.example/declines?code=51 and/or orders/17, or ask ada@example.com"
+
+
+class Service(BaseHTTPRequestHandler):
+    """Fails as the path says, and has the key in every part of its response."""
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.path.startswith("/garbage"):
+            self.wfile.write(f"{KEY}\r\n\r\n".encode())
+            return
+        status = {"/moved": 307, "/bytes": 200}.get(self.path[:6], 503)
+        self.send_response(status, KEY)
+        self.send_header("Location", f"/moved/{KEY}")
+        self.end_headers()
+        self.wfile.write(KEY.encode() + b"\xff")
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def origins():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server, socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        yield SimpleNamespace(
+            open=f"http://127.0.0.1:{server.server_port}",
+            closed=f"http://127.0.0.1:{unused.getsockname()[1]}",
+        )
+        server.shutdown()
+
+
+def with_httpx(url, token):
+    with httpx.Client(trust_env=False, verify=False) as http:
+        http.post(url, headers={"X-Key": token}, content=KEY).raise_for_status().json()
+
+
+def with_requests(url, token):
+    with requests.Session() as session:
+        session.trust_env, session.max_redirects = False, 2
+        response = session.post(url, headers={"X-Key": token}, data=KEY)
+        response.raise_for_status()
+        response.json()
+
+
+def with_urllib(url, token):
+    request = urllib.request.Request(url, KEY.encode(), {"X-Key": token})
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
+
+
+def with_aiohttp(url, token):
+    aiohttp = pytest.importorskip("aiohttp")
+
+    async def post():
+        async with aiohttp.ClientSession(raise_for_status=True) as session:
+            response = await session.post(url, headers={"X-Key": token}, data=KEY)
+            await response.text("utf-8")
+
+    asyncio.run(post())
+
+
+LIBRARIES = with_httpx, with_requests, with_urllib, with_aiohttp
+REQUESTS = {
+    "path and query": ("{open}/bot1:{key}/send?key={key}", KEY),
+    "password": ("http://ada:{key}@{host}/send", KEY),
+    "apostrophe": ("{open}/it's/{key}?text=it's&key={key}", KEY),
+    "spaces": ("{open}/a b/{key}?text=hello to you&key={key}", KEY),
+    "non-ASCII": ("{open}/é/{key}", KEY),
+    "no connection": ("{closed}/{key}?key={key}", KEY),
+    "no scheme": ("sms.invalid/{key}?key={key}", KEY),
+    "redirect": ("{open}/moved?key={key}", KEY),
+    "garbage": ("{open}/garbage/{key}", KEY),
+    "undecodable body": ("{open}/bytes/{key}", KEY),
+    "newline in a header": ("{open}/send", f"{KEY}\n"),
+    "non-ASCII header": ("{open}/send", f"{KEY}€"),
+}
+# urllib would look the password up as part of the host's name, and does not decode a body.
+NOT_FOR_URLLIB = "password", "undecodable body"
+FAILURES = [
+    pytest.param(send, *request, id=f"{send.__name__}, {name}")
+    for send in LIBRARIES
+    for name, request in REQUESTS.items()
+    if not (send is with_urllib and name in NOT_FOR_URLLIB)
+]
+
+
+def error_of(function, *arguments):
+    with pytest.raises(Exception) as caught:  # noqa: PT011  # Each library has its own.
+        function(*arguments)
+    return caught.value
+
+
+def caused(error, cause):
+    error.__context__ = cause
+    return error
+
+
+def has_key(text):
+    return any(marker in text for marker in MARKERS)
+
+
+@pytest.mark.parametrize(("send", "template", "token"), FAILURES)
+def test_no_form_of_an_error_has_the_key(origins, send, template, token):
+    url = template.format(**vars(origins), host=origins.open.removeprefix("http://"), key=KEY)
+    error = error_of(send, url, token)
+    inner = caused(RuntimeError(f'"send" failed: {error!r}'), error)
+    forms = [error, inner, RuntimeError(error), ExceptionGroup(f"failed: {error}", [error, inner])]
+    forms += [caused(RuntimeError(f"{inner!r}"), inner), caused(OSError(*error.args), error)]
+    quotes = [str(error), repr(error), json.dumps(str(error)), f"url={url}", f"to\n{url}: {error}"]
+    quotes += [str(error)[:80], repr(error)[:-30]]
+    for quote in quotes:
+        own = caused(RuntimeError(f"Sorry: {quote} {ADVICE}"), error)
+        assert safe_str(own).startswith("Sorry: ")
+        assert safe_str(own).endswith(f" {ADVICE}")
+        forms.append(own)
+    texts = [text for form in forms for text in (safe_str(form), safe_repr(form))]
+    assert not list(filter(has_key, texts))
+
+
+@pytest.mark.parametrize("send", LIBRARIES)
+def test_the_summary_has_the_method_the_host_and_the_status(origins, send):
+    refused = error_of(send, f"{origins.closed}/send", KEY)
+    assert safe_str(refused) == f"POST {origins.closed}"
+    url = f"{origins.open}/send"
+    error, details = error_of(send, url, KEY), f"POST {origins.open}, status 503"
+    name = type(error).__name__
+    assert safe_repr(error) == f"{name}('{details}')"
+    own = caused(ValueError(f"({url}) failed: {error}. See {origins.open}/help"), error)
+    summary = f"<{name}: {details}>"
+    assert safe_str(own) == f"({summary}) failed: {summary}. See {origins.open}/help"
+
+
+def test_an_earlier_try_with_another_query_has_no_key(origins):
+    first, last = (error_of(with_httpx, f"{origins.open}/send?n={n}&k={KEY}", "") for n in (1, 2))
+    assert not has_key(safe_repr(caused(RuntimeError(f"{first}, {last}"), last)))
+
+
+def test_an_error_of_the_applications_callback_keeps_its_message():
+    def answer(_request):
+        raise ValueError(ADVICE)
+
+    with httpx.Client(transport=httpx.MockTransport(answer)) as http:
+        assert safe_str(error_of(http.get, "https://sms.example/send")) == ADVICE
+
+
+def graph_of(node, saver):
+    return StateGraph(MessagesState).add_node("node", node).add_edge(START, "node").compile(saver)
+
+
+def is_stored(client, text):
+    return any(page.matches for page in client.find_text(text, history=True))
+
+
+@pytest.mark.parametrize("send", LIBRARIES)
+@pytest.mark.parametrize("caller", ["effect", "async effect", "invoke", "ainvoke"])
+def test_only_the_summary_is_stored(statehouse, origins, send, caller):
+    raised = []
+
+    def fail(_):
+        try:
+            send(f"{origins.open}/madeupkey4f9c2b7e", KEY)  # The traceback has this line.
+        except Exception as error:
+            raised.append(error)
+            raise
+
+    async def async_effect():
+        async with AsyncStatehouse() as client:
+            await client.effect("sms", "run", "send", lambda: asyncio.to_thread(fail, None))
+
+    with StatehouseSaver(statehouse, record_requests=True) as saver:
+        graph, arguments = graph_of(fail, saver), ({"messages": ["Hi"]}, config_of())
+        calls = {
+            "effect": lambda: statehouse.effect("sms", "run", "send", fail),
+            "async effect": lambda: asyncio.run(async_effect()),
+            "invoke": lambda: graph.invoke(*arguments),
+            "ainvoke": lambda: asyncio.run(graph.ainvoke(*arguments)),
+        }
+        error = error_of(calls[caller])
+    assert [error] == raised
+    assert KEY in str(error)
+    assert is_stored(statehouse, f"POST {origins.open}, status 503")
+    assert is_stored(statehouse, "Traceback") == caller.endswith("invoke")
+    assert not any(is_stored(statehouse, marker) for marker in MARKERS)
