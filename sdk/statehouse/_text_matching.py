@@ -20,59 +20,19 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
-from typing import Final, Literal
+from typing import Final
 
 from statehouse._shared.json_escapes import decode_json_escapes
 from statehouse._shared.text_folding import PLAIN_LETTERS, fold, fold_character
+from statehouse._shared.words import UNSPACED, UNSPACED_RUN, in_form
+from statehouse._shared.words import normalize as normalize
 
 # -- Words
 
-_UNSPACED_SCRIPTS: Final = {
-    "Thai and Lao": "\u0e00-\u0eff",
-    "Myanmar": "\u1000-\u109f",
-    "Khmer": "\u1780-\u17ff",
-    "Japanese kana, and the repetition mark": "\u3005\u3040-\u30ff",
-    "Chinese characters": "\u3400-\u9fff\U00020000-\U0003ffff",
-    # Korean has spaces, but attaches particles to a noun: "서울에" is "in Seoul".
-    "Korean": "\uac00-\ud7af",
-}
-"""The scripts in which spaces do not delimit words, as ranges of a regular expression."""
-_UNSPACED: Final = "".join(_UNSPACED_SCRIPTS.values())
-
-UNSPACED_RUN: Final = re.compile(f"([{_UNSPACED}]+)")
-"""Matches consecutive characters of scripts in which spaces do not delimit words."""
-WORD: Final = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
+WORD: Final = re.compile(rf"[{UNSPACED}]|[^\W{UNSPACED}]+")
 """Matches one word. In a script without spaces, each character counts as a word."""
 
-_NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _PLAIN_LETTERS: Final = str.maketrans(PLAIN_LETTERS)
-_MANY_MARKS: Final = re.compile(
-    r"[^\x00-\u02ff](?<=[\W\uff9e\uff9f])(?:[^\w\x00-\u02ff]|[\uff9e\uff9f]){29}"
-)
-"""Matches 30 characters in a row that may all be accents, or become accents when normalized. The
-first is written apart, because `re` searches ten times as fast if a pattern starts with a set."""
-
-
-def _in_form(form: Literal["NFC", "NFD", "NFKC", "NFKD"], text: str) -> str:
-    """Return a text in a Unicode normalization form, in linear time.
-
-    Python sorts the accents of a letter in quadratic time, and a hostile text can have a million on
-    one letter. So they are sorted 30 at a time, as in the Stream-Safe Text Format of UAX #15.
-    """
-    if text.isascii():
-        return text
-    pieces = []
-    start = 0
-    for marks in _MANY_MARKS.finditer(text):
-        pieces.append(unicodedata.normalize(form, text[start : marks.end()]))
-        start = marks.end()
-    pieces.append(unicodedata.normalize(form, text[start:]))
-    return "".join(pieces)
-
-
-def normalize(text: str) -> str:
-    """Fold case and compatibility forms, such as full-width letters and ligatures."""
-    return _in_form("NFKC", _NUL_OR_SURROGATE.sub(" ", text)).casefold()
 
 
 def words_in(text: str) -> frozenset[str]:
@@ -82,7 +42,7 @@ def words_in(text: str) -> frozenset[str]:
 
 def letters_and_digits(text: str) -> str:
     """Return a text without case, accents, spaces and punctuation: `Zoë-Lee 7` is `zoelee7`."""
-    folded = _in_form("NFKD", text).casefold().translate(_PLAIN_LETTERS)
+    folded = in_form("NFKD", text).casefold().translate(_PLAIN_LETTERS)
     return "".join(filter(str.isalnum, folded))
 
 
@@ -109,7 +69,7 @@ def as_read(text: str) -> str:
     """
     if "\\" in text:
         text = "\n".join(map(_without_json_escapes, text.split("\n")))
-    text = _in_form("NFC", text)
+    text = in_form("NFC", text)
     text = _INLINE_MARKS.sub("", text)
     text = _TABLE_RULE.sub(" ", text)
     text = _LINE_MARKS.sub("", text)
@@ -222,7 +182,7 @@ class Phrase:
 
     def __init__(self, text: str) -> None:
         # An accented letter is one character in NFC, and a letter followed by an accent in NFD.
-        forms = [text, _in_form("NFC", text), _in_form("NFD", text)]
+        forms = [text, in_form("NFC", text), in_form("NFD", text)]
         choices = [_phrase_pattern(form) for form in dict.fromkeys(forms)]
         # A lookahead consumes nothing, so a rejected match does not hide one that overlaps it. In
         # `11 1 1`, the phrase `1 1` first matches in the middle of `11`.
@@ -361,7 +321,7 @@ def pieces_for_node(terms: Iterable[str]) -> list[str]:
     pieces = set()
     for term in terms:
         characters = []
-        for character in _in_form("NFKD", term):
+        for character in in_form("NFKD", term):
             is_cut = character in _JOINERS or character <= " " or unicodedata.combining(character)
             characters.append(" " if is_cut else character)
         for piece in "".join(characters).split():
@@ -383,7 +343,7 @@ def punctuation_may_vary(phrase: str) -> bool:
 
 def is_only_punctuation(text: str) -> bool:
     """Return whether `find_text(ignore_punctuation=True)` would have nothing to compare."""
-    return not _without_punctuation(_in_form("NFKD", text))
+    return not _without_punctuation(in_form("NFKD", text))
 
 
 def _without_punctuation(text: str) -> str:

@@ -1,31 +1,17 @@
 """Scores texts by the words of a query: BM25 from SQLite's FTS5, plus substring matches."""
 
-import math
 import sqlite3
 import sys
-import unicodedata
 import weakref
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Final
 
-from statehouse._search.substrings import SubstringIndex
-from statehouse._search.text import STOP_WORDS
-from statehouse._text_matching import UNSPACED_RUN, normalize
+from statehouse._shared.substrings import SubstringIndex
+from statehouse._shared.words import CREATE_TEXTS, normalize, substring_score, terms_of
 from statehouse.errors import StatehouseError
 
-TERMS_MAX: Final = 128
-"""Later terms of a longer query are ignored, which bounds its cost."""
-_SUBSTRING_LENGTH_MIN: Final = 3
 _CONNECTION_BYTES: Final = 60_000
 """The measured memory of a SQLite connection with an FTS5 table, apart from its pages."""
-
-
-class Terms(NamedTuple):
-    """What a query looks for."""
-
-    words: list[str]
-    """Matched as whole words, after stemming. They contain no FTS5 syntax."""
-    substrings: list[str]
 
 
 class WordIndex:
@@ -36,10 +22,7 @@ class WordIndex:
         weakref.finalize(self, self._database.close)
         self._database.execute("PRAGMA temp_store = MEMORY")
         try:
-            self._database.execute(
-                "CREATE VIRTUAL TABLE texts USING"
-                " fts5(text, content='', tokenize='porter unicode61 remove_diacritics 2')"
-            )
+            self._database.execute(CREATE_TEXTS)
         except sqlite3.OperationalError as error:
             raise StatehouseError(
                 f"search needs SQLite 3.27 or newer with FTS5 ({error}); use another Python build"
@@ -98,29 +81,6 @@ class WordIndex:
             )
         for substring in substrings:
             row_ids = self._keys.keys() & self._substrings.find(substring)
-            # Lucene's form of the inverse document frequency. Unlike that of FTS5, it stays
-            # positive for a term in half of the texts, which is common among a few memories.
-            idf = math.log1p((len(self._texts) - len(row_ids) + 0.5) / (len(row_ids) + 0.5))
+            idf = substring_score(len(self._texts), len(row_ids))
             scores.update({row_id: scores.get(row_id, 0.0) + idf for row_id in row_ids})
         return dict(zip(map(self._keys.__getitem__, scores), scores.values(), strict=True))
-
-
-def terms_of(query: str) -> Terms:
-    """Split any text into terms. Only a blank query has none."""
-    query = normalize(query)
-    without_punctuation = "".join(
-        char if unicodedata.category(char)[0] in "LMN" else " " for char in query
-    )
-    parts = UNSPACED_RUN.split(without_punctuation)
-    words = " ".join(parts[::2]).split()
-    # Overlapping pairs of characters stand in for words, as in Lucene's CJKBigramFilter.
-    bigrams = [
-        run[index : index + 2] for run in parts[1::2] for index in range(max(len(run) - 1, 1))
-    ]
-    words = [word for word in words if word not in STOP_WORDS] or ([] if bigrams else words)
-    long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
-    return Terms(_limit_terms(words), _limit_terms(long_words + bigrams or words or query.split()))
-
-
-def _limit_terms(terms: list[str]) -> list[str]:
-    return list(dict.fromkeys(terms))[:TERMS_MAX]

@@ -24,7 +24,8 @@ _COMPARISONS: Final = {
 }
 LIST_OPERATORS: Final = ("$in", "$nin")
 CONTAINS: Final = "$contains"
-OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, "$exists", CONTAINS)
+EXISTS: Final = "$exists"
+OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, EXISTS, CONTAINS)
 _MISSING: Final = object()
 _INVERTED_BYTES: Final = bytes(range(254, -1, -1)) + b"\0"
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
@@ -87,10 +88,24 @@ def compile_conditions(conditions: Iterable[Condition]) -> Filter:
 
 
 def _compile_condition(field: str, name: str, operand: Any) -> Filter:
-    if name == "$eq" and "." not in field:
-        # The usual condition is tested on every item of a namespace, so it takes the short way.
-        return lambda value: bool(value.get(field) == operand)
-    return partial(_is_match, field, name, operand)
+    test = compile_test(name, operand)
+    return lambda fields: test(subject_of(fields, field, name))
+
+
+def subject_of(fields: Mapping[str, Any], field: str, name: str) -> Any:
+    """Return what an operator looks at: the field's value, or for $exists whether it has one."""
+    if name == EXISTS:
+        return field_at(fields, field, _MISSING) is not _MISSING
+    return field_at(fields, field)
+
+
+def compile_test(name: str, operand: Any) -> Callable[[Any], bool]:
+    """Return a function that tests a `subject_of`. A node calls it for each row of a page."""
+    if name == EXISTS:
+        return partial(operator.eq, bool(operand))
+    if name == "$eq":
+        return partial(operator.eq, operand)
+    return partial(_evaluate_operator, name, operand)
 
 
 def as_fields(value: Any) -> Mapping[str, Any]:
@@ -131,17 +146,9 @@ def contains(value: Any, part: Any) -> bool:
     return isinstance(value, bool) == isinstance(part, bool) and bool(value == part)
 
 
-def _is_match(field: str, name: str, operand: Any, value: Mapping[str, Any]) -> bool:
-    if name == "$exists":
-        return (field_at(value, field, _MISSING) is not _MISSING) == bool(operand)
-    return _evaluate_operator(field_at(value, field), name, operand)
-
-
-def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
+def _evaluate_operator(name: str, operand: Any, value: Any) -> bool:
     if name == CONTAINS:
         return contains(value, operand)
-    if name == "$eq":
-        return bool(value == operand)
     if name == "$ne":
         return value is not None and bool(value != operand)
     if name == "$in":

@@ -11,10 +11,9 @@ from hashlib import sha256
 from typing import Final
 from urllib.parse import quote, unquote
 
+from statehouse._shared.names import RESERVED as RESERVED
+from statehouse._shared.names import is_shortened as is_shortened
 from statehouse.limits import NAME_BYTES_MAX
-
-RESERVED: Final = ".statehouse/"
-"""The key prefix of the integrations' shared bookkeeping."""
 
 NAMES: Final = f"{RESERVED}names"
 """The key that stores the names which are shortened in its agent's id."""
@@ -23,7 +22,6 @@ SUFFIX_BYTES: Final = 34
 """The length of the suffix that `fit_name` appends: `%%` and 128 bits in hexadecimal."""
 
 _SHORTENED_SEGMENT_BYTES: Final = 200
-_HASH_SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
 _INVALID_CHARACTERS: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -48,11 +46,6 @@ def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
     """
     data = _INVALID_CHARACTERS.sub("_", prefix[:bytes_max]).encode()
     return data[: bytes_max - SUFFIX_BYTES].decode(errors="ignore")
-
-
-def is_shortened(name: str) -> bool:
-    """Return whether a name has the suffix that `fit_name` appends."""
-    return _HASH_SUFFIX.search(name) is not None
 
 
 def fit_segment(quoted: str, bytes_max: int) -> str:

@@ -103,3 +103,9 @@ def test_the_text_of_a_value_has_its_names_strings_and_numbers():
 def test_the_size_of_a_small_index_includes_its_connection():
     """A service with one agent per user caches thousands of these, at about 85 kB each."""
     assert index_of({"pet": "has a dog"}).size_bytes > 80_000
+
+
+def test_only_the_first_64_kib_of_a_query_count():
+    index, padding = index_of(TEXTS), "é " * (64 * 1024 // 3 - 10)
+    assert [key for key, _ in ranked(index, f"{padding} postgresql")] == ["1"]
+    assert ranked(index, f"{padding}{' ' * 40} postgresql") == ranked(index, padding)

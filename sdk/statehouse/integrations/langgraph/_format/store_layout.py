@@ -17,8 +17,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from statehouse._shared.store_items import DETAILS as DETAILS
+from statehouse._shared.store_items import is_item as is_item
 from statehouse._values.embedding import Embedding, fields_of, pack
-from statehouse._values.names import RESERVED, fit_name, fit_prefix, is_shortened
+from statehouse._values.names import fit_name, fit_prefix, is_shortened
 from statehouse.errors import InvalidRequestError
 
 Namespace = tuple[str, ...]
@@ -34,8 +36,6 @@ BACKFILL_REASON: Final = "embedding backfill"
 WRITER_NAME_CHARS_MAX: Final = 256
 """A write's metadata has this much of the names of the thread and the node that made it."""
 
-DETAILS: Final = "langgraph"
-"""The field of an item's attachment that has its details."""
 USERS: Final = "users"
 VECTOR_FIELDS: Final = "vector_fields"
 
@@ -64,13 +64,6 @@ def entry_prefixes(namespace: Namespace, start: str) -> set[str]:
 def item_address(namespace: Namespace, key: str) -> tuple[str, str]:
     """Return an item's agent id and key."""
     return agent_of(namespace), fit_name(f"{_path(namespace)}:{_quoted(key)}")
-
-
-def is_item(key: str) -> bool:
-    """False for other keys in the store's agents, such as those of a thread with the same id."""
-    if key.startswith(RESERVED):
-        return False
-    return key.rpartition("/")[2].startswith(":") or is_shortened(key)
 
 
 def has_names_in_record(agent_id: str, key: str) -> bool:

@@ -9,12 +9,11 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
 from typing import Any, TypeVar
-from urllib.parse import unquote
 
 from langgraph.store.base import Item, get_text_at_path
 
 from statehouse import StateResult
-from statehouse._search.text import text_of
+from statehouse._shared.store_items import item_text
 from statehouse._values import converter
 from statehouse._values.embedding import COMPONENT_BYTES
 from statehouse._values.layouts import check_layout
@@ -146,7 +145,7 @@ def searchable_text(row: StateResult) -> str | None:
     """Return the text of an item for a keyword search, or None for any other record."""
     if not is_item(row.key):
         return None
-    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(StoredItem('', row).value)}"
+    return item_text(row.key, StoredItem("", row).value)
 
 
 def copy_result(result: Any) -> Any:
