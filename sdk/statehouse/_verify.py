@@ -507,6 +507,7 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
                 bytes_of([system_change.agent_prefix, system_change.key_prefix]).decode(),
             )
             value = [system_change.versions, system_change.duration_us]
+            value += [True] if system_change.whole_names else []
         case "user":
             tokens = [
                 [token.token_id, token.digest, token.expires_at_us]

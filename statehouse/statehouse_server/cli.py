@@ -18,6 +18,7 @@ from statehouse._shared.ca import CAError, CertificateAuthority
 from statehouse._shared.command_line import TEXT_OR_EMPTY, Command, PastedOption, UserPath
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.extras import MissingDependencyError
+from statehouse._shared.name_boundary import pattern
 from statehouse._shared.progress import progress
 from statehouse._shared.x509 import CA_DAYS
 from statehouse_cluster import addresses, recovery
@@ -465,7 +466,9 @@ def _describe_rule(namespace: str, rule: Rule) -> str:
     if rule.duration_us:
         hours = rule.duration_us / _HOUR_US
         kept.append(f"the last {hours:g} h" if hours % 24 else f"the last {hours / 24:g} d")
-    scope = f"namespace {namespace}, agents {rule.agent_prefix}*, keys {rule.key_prefix}*"
+    agents = pattern(rule.agent_prefix, whole_names=rule.whole_names)
+    keys = pattern(rule.key_prefix, whole_names=rule.whole_names)
+    scope = f"namespace {namespace}, agents {agents}, keys {keys}"
     return f"{scope}: keeps {' and '.join(kept) or 'everything'}"
 
 

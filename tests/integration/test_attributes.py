@@ -64,8 +64,23 @@ def test_an_update_changes_some_names_and_moves_the_agent_to_the_front(client):
     assert (client.get_attributes("a"), found(client)) == ({}, ["b"])
 
 
-def test_an_update_that_does_not_fit_commits_and_marks_the_agent(client):
-    update(client, "a", add={"user": "ann", "n": [str(n) for n in range(31)]})
+def test_an_update_that_does_not_fit_is_refused(client):
+    orders = [str(number) for number in range(32)]
+    update(client, "a", add={"order": orders})
+    tx = client.begin_transaction()
+    tx.put("a", "k", 1)
+    tx.update_attributes("a", add={"order": "32"})
+    with pytest.raises(TransactionAbortedError, match="'a' would have 33 attribute") as caught:
+        tx.commit()
+    assert isinstance(caught.value.cause, TooLargeError)
+    assert (set(client.get_attributes("a")["order"]), client.list_keys("a")) == (set(orders), [])
+    update(client, "a", add={"order": "31"})
+    update(client, "a", set={"order": "32"})
+    assert found(client, {"order": "32"}) == ["a"]
+
+
+def test_an_update_that_does_not_fit_in_a_thread_commits_and_marks_it(client):
+    update(client, "a", add={"framework": "own", "user": "ann", "n": [str(n) for n in range(30)]})
     assert found(client, {"overflow": "true"}) == []
     update(client, "a", set={"status": "waiting"}, add={"late": "1"})
     attributes = client.get_attributes("a")

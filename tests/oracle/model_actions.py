@@ -37,6 +37,8 @@ def outcomes(model, txn, time_us):
             return Reason.CONFLICT
         if operation.action == Action.UPDATE_ATTRIBUTES:
             outcome = model_attributes.updated(operation, value, time_us), None
+            if outcome[0] is None:
+                return Reason.TOO_LARGE
         if operation.action == Action.ADD:
             before = 0 if kind == Kind.TOMBSTONE else _number(kind, value)
             total = None if before is None else before + int(operation.value)

@@ -19,7 +19,10 @@ def _identity(pairs):
 
 
 def updated(operation, old_value, time_us):
-    """Returns the write that an update resolves to. `old_value` is empty if there is none."""
+    """Returns the write that an update resolves to. `old_value` is empty if there is none.
+
+    Returns None if the update is rejected.
+    """
     update = json.loads(operation.value)
     old, old_key = json.loads(old_value) if old_value else ([], 0)
     if update["replace"]:
@@ -33,6 +36,8 @@ def updated(operation, old_value, time_us):
         if pair not in pairs:
             pairs.append(pair)
     if len(pairs) > limits.ATTRIBUTES_MAX:
+        if not {"framework", "user_attribute"} & dict(pairs).keys():
+            return None
         identity = _identity(pairs)
         own = [pair for pair in identity if pair[0] in ("framework", "user_attribute")]
         users = [pair for pair in identity if pair not in own]

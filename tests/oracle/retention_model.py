@@ -16,6 +16,7 @@ class Limits:
 
     versions: int = 0
     max_age_us: int = 0
+    whole_names: bool = False
 
 
 @dataclass
@@ -95,21 +96,31 @@ class RetentionModel:
             if version.agent == agent and version.agent_removed_us is None
         ]
 
-    def _limits(self, agent, key):
-        """The rule with the longest agent prefix applies; among those, the longest key prefix."""
+    def _limits(self, agent, key, ignored=()):
+        """The rule with the longest agent prefix applies; among those, the longest key prefix.
+
+        For a longer name than a rule's, so does the one that would apply without that rule.
+        """
         matching = [
             (agents, keys)
             for agents, keys in self.rules
-            if agent.startswith(agents) and key.startswith(keys)
+            if agent.startswith(agents) and key.startswith(keys) and (agents, keys) not in ignored
         ]
         if not matching:
-            return Limits()
+            return [Limits()]
         longest_agents = max((agents for agents, _ in matching), key=len)
         longest_keys = max((keys for agents, keys in matching if agents == longest_agents), key=len)
-        return self.rules[longest_agents, longest_keys]
+        scope = longest_agents, longest_keys
+        is_longer = _is_longer(agent, longest_agents) or _is_longer(key, longest_keys)
+        if self.rules[scope].whole_names and is_longer:
+            return [self.rules[scope], *self._limits(agent, key, (*ignored, scope))]
+        return [self.rules[scope]]
 
     def _is_required(self, version, now_us):
-        limits = self._limits(version.agent, version.key)
+        rules = self._limits(version.agent, version.key)
+        return any(self._requires(limits, version, now_us) for limits in rules)
+
+    def _requires(self, limits, version, now_us):
         if limits == Limits():
             return True
 
@@ -129,6 +140,10 @@ class RetentionModel:
             agent == version.agent and position < version.commit_ts
             for agent, position in self.cursors.values()
         )
+
+
+def _is_longer(name, prefix):
+    return prefix[-1:].isalnum() and not f"{name}/".startswith((f"{prefix}/", f"{prefix}:"))
 
 
 def _end(version, commit_ts, now_us):

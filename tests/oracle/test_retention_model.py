@@ -32,6 +32,9 @@ LIMITS = [
     Limits(versions=4),
     Limits(max_age_us=3 * HOUR_US),
     Limits(versions=2, max_age_us=6 * HOUR_US),
+    Limits(versions=1, whole_names=True),
+    Limits(versions=3, whole_names=True),
+    Limits(max_age_us=5 * HOUR_US, whole_names=True),
 ]
 
 
@@ -97,7 +100,11 @@ class StorePair:
             self.model.write(agent, key, commit_ts, self.now_us)
 
     def set_rule(self, scope, kept):
-        self.commit(system_operation(Rule(*scope, kept.versions, kept.max_age_us)))
+        self.commit(
+            system_operation(
+                Rule(*scope, kept.versions, kept.max_age_us, whole_names=kept.whole_names)
+            )
+        )
         self.model.rules[scope] = kept
 
     def delete_rule(self, scope):
@@ -334,7 +341,7 @@ def run(seed, store, untrimmed, steps):
 @pytest.mark.parametrize("seed", range(8))
 def test_overlapping_rules_keep_what_the_documentation_promises(seed, tmp_path):
     pair = StorePair(seed, InMemory(tmp_path), InMemory(tmp_path))
-    pair.set_rule(("", ""), Limits(versions=1))
+    pair.set_rule(("", ""), Limits(versions=1 + seed % 2))
     for scope in pair.random.sample(SCOPES[1:], 4):
         pair.set_rule(scope, pair.random.choice(LIMITS))
     for _ in range(5):

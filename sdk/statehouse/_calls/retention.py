@@ -11,7 +11,7 @@ from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import commits, decode
 from statehouse.models.events import RemovalChange, RuleChange
-from statehouse.models.retention import RetentionPreview, RetentionRule
+from statehouse.models.retention import RetentionPreview, RetentionRule, rule_of
 
 
 async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> int:
@@ -73,9 +73,7 @@ async def _try_change(
 
 
 def _check_change(stored: list[RetentionRule], change: RuleChange) -> None:
-    rule = RetentionRule(
-        change.agent_prefix, change.key_prefix, change.versions, change.duration_us / 1e6
-    )
+    rule = rule_of(change)
     if not change.deleted:
         rule_crossings.check_set(stored, rule)
     elif any((other.agents, other.keys) == (rule.agents, rule.keys) for other in stored):
@@ -91,6 +89,22 @@ async def rules(session: Session, request: wire.ListRulesRequest) -> list[Retent
     return list(decode.from_wire((await reads.read_one(session, request)).rules))
 
 
-async def preview_rule(session: Session, request: wire.PreviewRuleRequest) -> RetentionPreview:
-    """Fetch what a retention rule would remove."""
-    return decode.to_model(RetentionPreview, (await session.collect(request))[-1])
+async def preview_rule(
+    session: Session, request: wire.PreviewRuleRequest, refuses_cut_names: bool
+) -> RetentionPreview:
+    """Fetch what a retention rule would remove, and check its prefixes."""
+    response = (await session.collect(request))[-1]
+    if request.rule.whole_names and not response.whole_names:
+        raise errors.UpgradeNeededError(
+            "the node's release cannot limit a retention rule to whole names; no rule was set."
+            " Upgrade the cluster, or end the prefix with a separator such as /"
+        )
+    if refuses_cut_names and response.cut_name:
+        scope = rule_crossings.describe_scope(rule_of(request.rule))
+        raise errors.InvalidRequestError(
+            f"the rule for {scope} has a prefix that ends in the middle of the name"
+            f" {response.cut_name!r}; no rule was set. To trim such longer names too, pass"
+            " partial_names=True (--partial-names). To spare them, pass partial_names=False"
+            " (--no-partial-names)"
+        )
+    return decode.to_model(RetentionPreview, response)

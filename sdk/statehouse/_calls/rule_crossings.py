@@ -32,8 +32,9 @@ class Crossing(NamedTuple):
 
 def describe_scope(rule: RetentionRule) -> str:
     """Return what a rule applies to, such as `all agents and keys audit/*`."""
-    agents = f"agents {rule.agents}*" if rule.agents else "all agents"
-    keys = f"keys {rule.keys}*" if rule.keys else "all keys"
+    agents_pattern, keys_pattern = rule.patterns
+    agents = f"agents {agents_pattern}" if rule.agents else "all agents"
+    keys = f"keys {keys_pattern}" if rule.keys else "all keys"
     return f"{agents} and {keys}"
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import (
     Mapping,
 )
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Unpack
@@ -32,7 +33,7 @@ from statehouse.models.events import (
 from statehouse.models.history import (
     ReadOptions,
 )
-from statehouse.models.retention import RetentionPreview, RetentionRule
+from statehouse.models.retention import RetentionPreview, RetentionRule, may_trim_longer_names
 
 _MAX_AGE_US_MAX: Final = 10**18
 _DAY_S: Final = 24 * 60 * 60
@@ -48,6 +49,7 @@ class Retention(Group):
         keys: str = "",
         versions: int = 0,
         max_age: float | timedelta = 0,
+        partial_names: bool | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> int:
         """Create or replace the retention rule for these agent and key prefixes.
@@ -66,6 +68,8 @@ class Retention(Group):
             versions: Keep this many of the latest versions of each key.
             max_age: Keep a version this long after it is replaced, as a timedelta. A number means
                 seconds, and must be 0 or at least a day. The last hour is always kept.
+            partial_names: True also trims longer names, such as `ticket-70` for `ticket-7`. False
+                spares them. So does the default, but it refuses if there already is such a name.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -75,7 +79,8 @@ class Retention(Group):
         Raises:
             InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30. Or this
                 rule crosses another, so that one would trim what the other keeps for ever; first
-                set a rule for their overlap. No rule was set.
+                set a rule for their overlap. Or a prefix ends within an existing name, and
+                `partial_names` does not say what you mean. No rule was set.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -84,7 +89,10 @@ class Retention(Group):
             client.retention.set(agents="scratch/", max_age=timedelta(days=30))
             ```
         """
-        return self._commit(_checked_rule(agents, keys, versions, max_age), metadata)
+        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        if rule.whole_names:
+            self._preview(rule, partial_names, names_only=True)
+        return self._commit(rule, metadata)
 
     def delete(
         self, *, agents: str = "", keys: str = "", **metadata: Unpack[MetadataFields]
@@ -109,7 +117,13 @@ class Retention(Group):
         return self._commit(RuleChange(agents, keys, deleted=True), metadata)
 
     def preview(
-        self, *, agents: str = "", keys: str = "", versions: int = 0, max_age: float | timedelta = 0
+        self,
+        *,
+        agents: str = "",
+        keys: str = "",
+        versions: int = 0,
+        max_age: float | timedelta = 0,
+        partial_names: bool | None = None,
     ) -> RetentionPreview:
         """Dry-run a retention rule.
 
@@ -119,16 +133,18 @@ class Retention(Group):
             versions: Keep this many of the latest versions of each key.
             max_age: Keep a version this long after it is replaced, as a timedelta. A number means
                 seconds, and must be 0 or at least a day. The last hour is always kept.
+            partial_names: True also trims longer names, such as `ticket-70` for `ticket-7`. False
+                spares them. So does the default, but it refuses if there already is such a name.
 
         Returns:
             What the rule would trim, and what labels, forks and cursors would pin.
 
         Raises:
+            InvalidRequestError: `set` would refuse `max_age`, or a prefix that ends within a name.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        rule = state.RuleChange(**_checked_rule(agents, keys, versions, max_age).to_dict())
-        request = self._scope.request(history_pb2.PreviewRuleRequest, rule=rule)
-        return self._session.run(retention.preview_rule, request)
+        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        return self._preview(rule, partial_names, names_only=False)
 
     def list(self, **options: Unpack[ReadOptions]) -> list[RetentionRule]:
         """List the retention rules of a namespace.
@@ -145,6 +161,15 @@ class Retention(Group):
         request = self._scope.request(history_pb2.ListRulesRequest, options)
         return self._session.run(retention.rules, request)
 
+    def _preview(
+        self, rule: RuleChange, partial_names: bool | None, *, names_only: bool
+    ) -> RetentionPreview:
+        message = state.RuleChange(**rule.to_dict())
+        request = self._scope.request(
+            history_pb2.PreviewRuleRequest, rule=message, names_only=names_only
+        )
+        return self._session.run(retention.preview_rule, request, partial_names is None)
+
     def _commit(self, rule: RuleChange, metadata: Mapping[str, Any]) -> int:
         self._scope.write_claims()
         listing = self._scope.request(history_pb2.ListRulesRequest, {"stale": False})
@@ -152,7 +177,9 @@ class Retention(Group):
         return self._session.run(retention.change_rule, listing, begin, rule)
 
 
-def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
+def _checked_rule(
+    agents: str, keys: str, versions: int, max_age: float | timedelta, partial_names: bool | None
+) -> RuleChange:
     max_age_us = checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX)
     # A small number was most likely meant as days, and what it trims cannot be brought back.
     if not isinstance(max_age, timedelta) and 0 < max_age < _DAY_S:
@@ -160,9 +187,10 @@ def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timede
             f"max_age={max_age} would keep only {max_age} seconds of history, so no rule was set;"
             f" pass a timedelta, such as timedelta(days={max_age})"
         )
-    return RuleChange(
+    rule = RuleChange(
         checked_name(agents, "agents", empty=True),
         checked_name(keys, "keys", empty=True),
         checked_number(versions, "versions"),
         max_age_us,
     )
+    return replace(rule, whole_names=may_trim_longer_names(rule) and not partial_names)

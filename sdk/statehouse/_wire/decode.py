@@ -332,9 +332,7 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "Label": _label_of,
     "Lease": lambda message: to_model(leases.LeaseHolder, message, ttl=message.ttl_us / 1e6),
     "Metadata": metadata_of,
-    "RuleChange": lambda message: retention.RetentionRule(
-        message.agent_prefix, message.key_prefix, message.versions, message.duration_us / 1e6
-    ),
+    "RuleChange": retention.rule_of,
     "Value": value_of,
     "VersionedRecord": lambda message: to_model(history.KeyVersion, message, message.record),
 }

@@ -21,6 +21,7 @@ from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
 from statehouse.models.events import Operation, RuleChange, format_author
+from statehouse.models.retention import rule_of
 
 
 @click.group()
@@ -341,7 +342,7 @@ def _change_text(operation: Operation) -> str:
     if change.duration_us:
         kept.append(_exact_duration(change.duration_us))
     policy = "deleted" if change.deleted else f"keeps {' and '.join(kept) or 'everything'}"
-    scope = f"{operation.namespace}/{change.agent_prefix}*/{change.key_prefix}*"
+    scope = "/".join((operation.namespace, *rule_of(change).patterns))
     return one_line(f"retention rule for {scope} {policy}")
 
 

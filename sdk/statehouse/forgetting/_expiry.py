@@ -30,6 +30,7 @@ from statehouse import AsyncStatehouse
 from statehouse._bridge import wait_for_earlier_erasures
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._shared.markers import EXPIRES_DELETED
+from statehouse._shared.name_boundary import cuts
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
@@ -702,6 +703,6 @@ def _history_lifetime(agent_id: str, by_precedence: Sequence[RetentionRule]) -> 
             return None
         longest = max(longest, timedelta(seconds=rule.max_age))
         covers_all_keys = not rule.keys
-        if covers_all_keys:
+        if covers_all_keys and (rule.partial_names or not cuts(rule.agents, agent_id)):
             return longest
     return None

@@ -63,6 +63,8 @@ class _Memory:
         user_names = {USER_ATTRIBUTE, *user_attributes(self.attributes)}
         users = {name: ids for name, ids in self.attributes.items() if name in user_names}
         others = {name: values for name, values in self.attributes.items() if name not in users}
+        if users:  # The declaration lets any number of users share the files, as in a thread.
+            users.setdefault(USER_ATTRIBUTE, list(users))
         tx.update_attributes(self.agent_id, set=others, add=users)
 
 

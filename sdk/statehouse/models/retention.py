@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
+from statehouse._shared.name_boundary import may_cut, pattern
 from statehouse._values.formatting import counted
 from statehouse.models.state import Model
 
@@ -21,17 +23,42 @@ class RetentionRule(Model):
         keys: The prefix of the keys that the rule applies to.
         versions: The number of latest versions to keep per key.
         max_age: Seconds to keep a version after it was superseded.
+        partial_names: Whether it trims longer names too, such as `ticket-70` for `ticket-7`.
     """
 
     agents: str = ""
     keys: str = ""
     versions: int = 0
     max_age: float = 0.0
+    partial_names: bool = False
+
+    @property
+    def patterns(self) -> tuple[str, str]:
+        """`agents` and `keys`, each with a final `*` unless it stands for a whole name."""
+        is_whole = bool(self.versions or self.max_age) and not self.partial_names
+        return pattern(self.agents, whole_names=is_whole), pattern(self.keys, whole_names=is_whole)
 
     def __str__(self) -> str:
         parts = [f"the last {self.versions} of each key"] if self.versions else []
         parts += [f"all of the last {self.max_age / 3600:g} h"] if self.max_age else []
         return " and ".join(parts) or "everything"
+
+
+def may_trim_longer_names(change: Any) -> bool:
+    """Return whether `whole_names` makes a difference to a `RuleChange`, or to its message."""
+    trims = bool(change.versions or change.duration_us)
+    return trims and (may_cut(change.agent_prefix) or may_cut(change.key_prefix))
+
+
+def rule_of(change: Any) -> RetentionRule:
+    """Return the rule that a `RuleChange`, or its message, sets."""
+    return RetentionRule(
+        change.agent_prefix,
+        change.key_prefix,
+        change.versions,
+        change.duration_us / 1e6,
+        partial_names=may_trim_longer_names(change) and not change.whole_names,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -204,7 +204,7 @@ def pairs_to_wire(pairs: Iterable[Pair]) -> list[state_pb2.Attribute]:
 
 
 def rule_from_wire(rule: state_pb2.RuleChange) -> Rule:
-    return Rule(rule.agent_prefix, rule.key_prefix, rule.versions, rule.duration_us, rule.deleted)
+    return Rule(*(getattr(rule, name) for name in Rule.__struct_fields__))
 
 
 def rule_to_wire(rule: Rule) -> state_pb2.RuleChange:
