@@ -95,6 +95,8 @@ OTHER_READS = {
     "history.RecentRuns": NAMESPACE,
     "history.ListRules": NAMESPACE,
     "history.PreviewRule": NAMESPACE | {"rule": {"versions": 1}},
+    "history.PreviewRule names": NAMESPACE
+    | {"rule": {"key_prefix": "many", "versions": 1, "whole_names": True}, "names_only": True},
     "history.ListErasures": {},
     "history.Verify": {},
     "history.Verify the tail": {"after": EARLY},

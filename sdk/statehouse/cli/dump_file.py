@@ -28,7 +28,6 @@ from statehouse import Snapshot, StateResult
 from statehouse._shared import text_files
 from statehouse._values import codec
 from statehouse._values.embedding import Attached
-from statehouse._wire.requests import checked_name
 from statehouse.cli import output
 from statehouse.cli.json_stream import JsonStream, JsonStreamError
 from statehouse.errors import InvalidRequestError, ManagedKeyError, TrimmedError
@@ -329,6 +328,8 @@ def _refusal(key: str, error: Exception) -> click.ClickException:
 
 def _entry(key: str, record: dict[str, Any]) -> Entry:
     """Check all that a write would, so that a bad key does not stop the load halfway."""
+    from statehouse._wire.requests import checked_name  # Slow to import.
+
     encoded = record.get("value_base64")
     try:
         value = record["value"] if encoded is None else base64.b64decode(encoded, validate=True)

@@ -217,7 +217,8 @@ def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, clien
     with client.begin_transaction() as tx:
         tx.put("a", "turn/1", Attached(large, b"vector"))
         tx.own("a", chat)
-        # More values than fit, so the node marks the agent.
+        # More values than fit, so the node marks the thread.
+        tx.update_attributes("a", set={"framework": "own"}, sort_key=7)
         tx.update_attributes("a", add={"tag": [str(n) for n in range(30)]}, sort_key=7)
     client.transact(lambda tx: tx.update_attributes("a", add={"more": list("abc")}, sort_key=7))
     assert ctl("load", "b", "-", stdin=ctl("dump", "a").out).code == 0
