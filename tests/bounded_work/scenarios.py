@@ -24,7 +24,29 @@ NEAREST = {"vector": b"\1\0", "limit": 3}
 REFUSALS = ("REASON_CONFLICT", "REASON_TRIMMED", "REASON_OP_ID_EXPIRED")
 """The errors that the age of a store may cause. Any other means that a scenario is wrong."""
 
+UNMET = ['["absent","$contains",[1]]']
+SELECTIONS = {
+    "by name": {"conditions": UNMET, "limit": 3},
+    "of the newest": {"newest": True, "limit": 3},
+    "of rare items": {"newest": True, "only_items": True, "conditions": UNMET, "limit": 3},
+    "by a field": {"by_field": {"field": "field", "descending": True}, "limit": 3},
+    "by vectors": {"nearest": NEAREST, "limit": 3},
+    "by keywords": {"keywords": "field many", "limit": 3},
+    "of paths": {"delimiter": "/", "limit": 1000},
+    "counted": {"count": True},
+}
+
+
+def selections(title, *, is_agent_prefix=False, **fields):
+    return {
+        f"state.Scan {name}{title}": fields
+        | {"selection": selection | {"is_agent_prefix": is_agent_prefix}}
+        for name, selection in SELECTIONS.items()
+    }
+
+
 READS_OF_AN_AGENT = {
+    **selections(""),
     "state.Get": {"key": "k"},
     "state.Get by version": {"key": "k", "version": 1},
     "state.Get verified": {"key": "k", "verified": {}},
@@ -61,6 +83,8 @@ READS_OF_AN_AGENT = {
 """These run on the agent and on its fork."""
 
 OTHER_READS = {
+    **selections(" across agents", is_agent_prefix=True, **NAMESPACE),
+    **selections(" across agents early", is_agent_prefix=True, at=AT_EARLY, **NAMESPACE),
     "state.GetIdempotencyKey": {"idempotency_key": NAMESPACE | {"key": "k"}},
     "state.ReadMany": {"queries": [AGENT | {"key": "k"}, AGENT | {"prefix": "many/"}]},
     "state.ListAgents": NAMESPACE,

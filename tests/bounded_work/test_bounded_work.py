@@ -41,6 +41,8 @@ BUDGETS = {
     "_BYTES_PER_ITERATOR": 4096,
     "_BATCH_ROWS_MAX": 8,
     "_LARGE_TABLE_BATCH_ROWS": 2,
+    "_PAGE_ROWS": 8,
+    "_PAGE_PATHS": 8,
     "_BYTES_MAX": 8192,  # What a replay reads ahead.
 }
 

@@ -32,8 +32,6 @@ _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?",
 
 _NODE_CONDITIONS_MAX: Final = 16
 _NODE_CONDITION_BYTES_MAX: Final = 16 * 1024
-_NODE_OPERATORS: Final = tuple(name for name in OPERATORS if name != CONTAINS)
-"""Containment takes quadratic time, during which a node would serve nobody else."""
 
 _decode_condition = msgspec.json.Decoder(Condition).decode
 
@@ -65,8 +63,8 @@ def _decoded(data: bytes) -> Condition:
         field, name, operand = _decode_condition(data)
     except (msgspec.MsgspecError, RecursionError):
         raise ValueError("a condition is no JSON array of field, operator and operand") from None
-    if name not in _NODE_OPERATORS:
-        raise ValueError(f"a condition's operator is none of {', '.join(_NODE_OPERATORS)}")
+    if name not in OPERATORS:
+        raise ValueError(f"a condition's operator is none of {', '.join(OPERATORS)}")
     if name in LIST_OPERATORS and not isinstance(operand, list):
         raise ValueError(f"{name} needs a list")
     return field, name, operand

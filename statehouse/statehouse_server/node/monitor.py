@@ -90,6 +90,7 @@ class Monitor:
             git_sha=git_sha,
             start_time_s=self._start_time_s,
             disk=self._disk,
+            page_pool=self._files.store.page_pool,
         )
         return Page(HTTPStatus.OK, exposition(data))
 

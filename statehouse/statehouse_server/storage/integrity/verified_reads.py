@@ -109,6 +109,10 @@ class ReadVerifier:
 
     # -- Before an agent is read
 
+    def verify_generations(self) -> None:
+        """From now on, compares each agent's row with its history before it is used."""
+        self._lineage.check_generations_with(self._check_generation)
+
     def verify_agent(
         self, agent: Names, keys: Collection[str], known: KnownCommit
     ) -> Iterator[Pause]:
@@ -116,7 +120,7 @@ class ReadVerifier:
 
         If `keys` is not empty, only they will be read. Raises RequestError on a mismatch.
         """
-        self._lineage.check_generations_with(self._check_generation)
+        self.verify_generations()
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last, reads=None)

@@ -15,7 +15,7 @@ _AFTER_SYSTEM_RECORDS = b"\x01"
 # 0xFF never occurs in UTF-8, so prefix + 0xFF sorts after every name with that prefix.
 _AFTER_ALL = b"\xff"
 # Longer than any name, so prefix + this sorts after every name with that prefix.
-_LAST_SUFFIX = chr(0x10FFFF) * (NAME_BYTES_MAX // 4 + 1)
+LAST_SUFFIX = chr(0x10FFFF) * (NAME_BYTES_MAX // 4 + 1)
 
 
 class PrefixScan(NamedTuple):
@@ -75,7 +75,7 @@ def common_prefixes(
     group = group_of(scan.after)
     while True:
         if group:
-            scan = scan._replace(after=group if scan.reverse else group + _LAST_SUFFIX)
+            scan = scan._replace(after=group if scan.reverse else group + LAST_SUFFIX)
         for name in names(scan):
             group = "" if name is None else group_of(name)
             yield group or name

@@ -8,9 +8,9 @@ from random import Random
 
 import msgspec
 import pytest
-from statehouse_proto.v2.state_pb2 import NearestResponse
+from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 from statehouse_server.core import limits
-from statehouse_server.rpc.services import nearest as service
+from statehouse_server.rpc.services.selections import service
 
 from tests.helpers.served_node import fork, operation, run, serving
 
@@ -112,8 +112,11 @@ async def test_records_without_usable_vectors_are_listed_by_their_reason(served)
 async def test_conditions_leave_out_only_what_certainly_fails(served):
     values = {"low": {"n": 1}, "high": {"n": 9}, "list": [1], "long": {"n": 1, "t": "x" * 70_000}}
     await served.commit(*(record(key, (1, 0), value=value) for key, value in values.items()))
+    raw = record("raw", (1, 0))
+    raw["value"]["raw"] = raw["value"].pop("json")
+    await served.commit(raw)
 
-    assert (await nearest(served, conditions=['["n","$gt",5]'])).keys == ["high", "list", "long"]
+    assert (await nearest(served, conditions=['["n","$gt",5]'])).keys == ["high", "raw"]
 
 
 @on_a_node
@@ -122,7 +125,6 @@ async def test_an_invalid_request_is_rejected_without_quoting_it(served):
         "secret",
         '["secret","$eq"]',
         '["a","secret",1]',
-        '["a","$contains",["secret"]]',
         '["a","$in","secret"]',
         json.dumps(["a", "$eq", "secret" * 3000]),
         '["a","$eq",' + "[" * 8000 + "]" * 8000 + "]",
@@ -154,10 +156,10 @@ async def test_searches_beyond_the_limit_wait_for_their_turn(served):
         while not may_end.is_set():
             yield None
         running -= 1
-        yield NearestResponse(keys=["k"])
+        yield Selected(ranking={"keys": ["k"]})
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(service._Ranking, "run", held)
+        patch.setitem(service._ORDERS, "nearest", held)
         request = REQUEST | {"vector": b"12"}
         count = limits.RUNNING_SEARCHES_MAX + 2
         streams = [served.stream("state", "Nearest", **request) for _ in range(count)]

@@ -1,0 +1,270 @@
+"""Reads the live records of a scope as pages: from the pool, or else by verified ordinary reads.
+
+So forks, removals, erasures, trimming and altered data mean what they mean to a scan.
+
+A position is a row key, and a read continues after it. Only the start of a scope is no whole name.
+"""
+
+from bisect import bisect_right
+from collections.abc import Callable, Generator, Iterator
+from typing import Final
+
+from statehouse_server.core.keys import (
+    Table,
+    agent_key,
+    escaped,
+    last_name,
+    latest_key,
+    names,
+    namespace_key,
+    terminated,
+)
+from statehouse_server.core.model import Kind, Record
+from statehouse_server.core.pages import AgentScan, Page, PageRow, Scope, Span
+from statehouse_server.core.pauses import Pause
+from statehouse_server.storage.mvcc.bulk_reads import read_in_bulk
+from statehouse_server.storage.mvcc.lineage import Lineage
+from statehouse_server.storage.mvcc.prefix_scan import LAST_SUFFIX, PrefixScan, common_prefixes
+from statehouse_server.storage.mvcc.records import Records
+from statehouse_server.storage.page_pool import Entry, Extent, Found, Keys, PagePool
+from statehouse_server.storage.table_rows import Rows
+
+_PAGE_ROWS: Final = 256
+_PAGE_BYTES: Final = 512 * 1024
+"""A page ends with the row that reaches either."""
+_PAGE_PATHS: Final = 64
+"""Each path takes a seek, and a write drops their page."""
+_POOL_SHARE: Final = 0.75
+"""What one read may fill. A larger scope keeps its first pages, instead of evicting them itself."""
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
+
+Position = tuple[str, str]
+"""An agent and a key."""
+
+
+class PageReader:
+    """The pages of one read, at one commit_ts."""
+
+    def __init__(
+        self,
+        rows: Rows,
+        records: Records,
+        lineage: Lineage,
+        verify: Callable[[str, str], Iterator[Pause]],
+        pool: PagePool,
+        at: int,
+        epoch: int | None,
+    ) -> None:
+        """`verify` prepares verified reads of an agent. For `epoch`, see `PagePool.add`."""
+        self._rows = rows
+        self._records = records
+        self._lineage = lineage
+        self._verify = verify
+        self._pool = pool
+        self._at = at
+        self._epoch = epoch
+        self._room_bytes = pool.capacity_bytes * _POOL_SHARE
+        self._has_read_forks = False
+        self.disk_rows = 0
+        """How many rows it has put into new pages, each agent's first read counting as one more."""
+
+    def is_pooled(self, scope: Scope, pages_max: int) -> bool:
+        """Whether the pool has all of a scope, in at most so many pages."""
+        return self._pool.has_range(Keys.of(scope), *_bounds(scope), self._at, pages_max)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the pages that it reads may still be kept."""
+        return self._room_bytes > 0
+
+    def parts(
+        self,
+        scope: Scope,
+        after: Position | None = None,
+        may_read: Callable[[str], bool] | None = None,
+    ) -> Iterator[Span | AgentScan | Pause]:
+        """Yields a scope in order. Pass each `AgentScan` to `spans`, or read it in another way.
+
+        Pages across agents serve only those who may read them all, and only while they can be kept.
+        """
+        if not scope.is_agent_prefix:
+            yield AgentScan(scope, after[1] if after else "")
+            return
+        position, end = _bounds(scope)
+        if after is not None:
+            position = max(position, _position(scope, *after))
+        if may_read is None:
+            position = yield from self._spans(scope, position)
+        if position < end:
+            yield from self._agents(scope, position, may_read)
+
+    def spans(self, scan: AgentScan) -> Iterator[Span | Pause]:
+        """Yields the rows of one agent. Its paths are not pooled, since a listing skips ahead."""
+        scope, after = scan
+        if scope.delimiter:
+            for row in self._rows_of(scan):
+                yield None if row is None else Span(Page([row]), range(1))
+        else:
+            start = _bounds(scope)[0]
+            yield from self._spans(scope, max(start, _position(scope, scope.agent_id, after)))
+
+    def _spans(self, scope: Scope, position: bytes) -> Generator[Span | Pause, None, bytes]:
+        """Returns the position that it has reached."""
+        keys, end = Keys.of(scope), _bounds(scope)[1]
+        rows: Iterator[PageRow | Pause] | None = None
+        """Continues at the position, which saves reading ahead twice."""
+        while position < end:
+            if (found := self._pool.find(keys, position, self._at)) is not None:
+                rows, extent = None, found.entry.extent
+                page = (yield from self._refreshed(found)) if found.stale_keys else found.page
+                entry = found.entry if self._is_kept(found, page) else None
+            elif scope.is_agent_prefix and not self.has_room:
+                break
+            else:
+                if rows is None:
+                    rows, self._has_read_forks = self._rows_after(scope, position), False
+                gap_end = self._pool.gap_end(keys, position, end, self._at)
+                page, extent = yield from self._read_page(scope, rows, position, gap_end)
+                rows = rows if extent.end < gap_end else None
+                entry = self._offer(keys, extent._replace(is_full=extent.end < end), page)
+            indexes = range(bisect_right(page.row_keys, position), bisect_right(page.row_keys, end))
+            yield from self._lend(page, indexes, entry)
+            position = extent.end
+        return position
+
+    def _lend(self, page: Page, indexes: range, entry: Entry | None) -> Iterator[Span | Pause]:
+        size_bytes = page.size_bytes
+        try:
+            yield Span(page, indexes, entry is not None) if indexes else None
+        finally:
+            if entry is not None:
+                self._room_bytes -= page.size_bytes
+                if page.size_bytes != size_bytes:  # The reader has derived something.
+                    self._pool.update(entry, page, self._at)
+
+    def _offer(self, keys: Keys, extent: Extent, page: Page) -> Entry | None:
+        self._pool.counts.misses += 1
+        return self._pool.add(keys, extent, page, self._at, self._epoch) if self.has_room else None
+
+    def _is_kept(self, found: Found, page: Page) -> bool:
+        if page is found.page:
+            return True
+        if len(page.rows) > 2 * _PAGE_ROWS or page.stored_bytes > 4 * _PAGE_BYTES:
+            self._pool.discard(found.entry)  # The next read splits it.
+            return False
+        return self._pool.update(found.entry, page, self._at)
+
+    def _refreshed(self, found: Found) -> Generator[Pause, None, Page]:
+        changes: dict[bytes, PageRow | None] = {}
+        for row_key in found.stale_keys:
+            namespace, agent_id, key = names(row_key)
+            yield from self._verify(namespace, agent_id)
+            record = self._records.get(namespace, agent_id, key, self._at)
+            is_live = record is not None and record.kind != _TOMBSTONE
+            agent = agent_key(namespace, agent_id)
+            changes[row_key] = PageRow.of(agent, record) if record and is_live else None
+            yield None
+        return found.page.replaced(changes)
+
+    def _read_page(
+        self, scope: Scope, rows: Iterator[PageRow | Pause], start: bytes, end: bytes
+    ) -> Generator[Pause, None, tuple[Page, Extent]]:
+        kept: list[PageRow] = []
+        size_bytes, rows_max = 0, _PAGE_PATHS if scope.delimiter else _PAGE_ROWS
+        for row in rows:
+            if row is not None:
+                if row.row_key > end:
+                    break
+                kept.append(row)
+                size_bytes += len(row.value) + len(row.attachment)
+                if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
+                    end = _position(scope, *names(row.row_key)[1:])
+                    break
+            yield None
+        self.disk_rows += len(kept)
+        return Page(kept), Extent(start, end, False, self._has_read_forks)
+
+    def _rows_after(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
+        if not scope.is_agent_prefix:
+            is_start = position == _bounds(scope)[0]
+            return self._rows_of(AgentScan(scope, "" if is_start else names(position)[2]))
+        return self._rows_of_agents(scope, position)
+
+    def _rows_of_agents(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
+        for scan in self._agents(scope, position, None):
+            yield from (None,) if scan is None else self._rows_of(scan)
+
+    def _agents(
+        self, scope: Scope, position: bytes, may_read: Callable[[str], bool] | None
+    ) -> Iterator[AgentScan | Pause]:
+        """Yields the agents that existed at `at`, from a position on."""
+        namespace, walk = namespace_key(scope.namespace), PrefixScan(scope.agent_id)
+        first, start, after = b"", walk.bounds(namespace)[0], ""
+        if position > start:
+            _, agent_id, after = names(position)
+            first = start = namespace + terminated(agent_id)
+        for agent, _ in walk.walk(self._rows, Table.AGENTS, namespace, start):
+            yield None
+            agent_id = last_name(agent, len(namespace))
+            if may_read is not None and not may_read(agent_id):
+                continue
+            if self._lineage.generation_at(agent, self._at) is not None:
+                one = scope._replace(agent_id=agent_id, is_agent_prefix=False)
+                yield AgentScan(one, after if agent == first else "")
+
+    def _rows_of(self, scan: AgentScan) -> Iterator[PageRow | Pause]:
+        namespace, agent_id = scan.scope.namespace, scan.scope.agent_id
+        agent = agent_key(namespace, agent_id)
+        self.disk_rows += 1
+        yield from self._verify(namespace, agent_id)
+        if len(self._lineage.segments(namespace, agent_id, self._at, reads=None)) > 1:
+            self._has_read_forks = True
+        if scan.scope.delimiter:
+            for path in self._paths_of(scan):
+                yield None if path is None else PageRow(agent + terminated(path), path)
+            return
+        for record in self._records_of(scan):
+            is_live = record is not None and record.kind != _TOMBSTONE
+            yield PageRow.of(agent, record) if record and is_live else None
+
+    def _records_of(self, scan: AgentScan) -> Iterator[Record | Pause]:
+        (namespace, agent_id, prefix, *_), after = scan
+        if scan.scope.is_whole_key:
+            if after < prefix:
+                yield self._records.get(namespace, agent_id, prefix, self._at)
+            return
+        entries = self._records.live(namespace, agent_id, PrefixScan(prefix, after), self._at)
+        yield from read_in_bulk(self._rows, self._records, entries)
+
+    def _paths_of(self, scan: AgentScan) -> Iterator[str | Pause]:
+        scope, after = scan
+
+        def live_keys(keys: PrefixScan) -> Iterator[str | Pause]:
+            for entry in self._records.live(scope.namespace, scope.agent_id, keys, self._at):
+                yield None if entry is None else entry[0]
+
+        after = after if after >= scope.prefix else ""
+        if after and not after.startswith(scope.prefix):
+            return iter(())
+        return common_prefixes(live_keys, PrefixScan(scope.prefix, after), scope.delimiter)
+
+
+def _bounds(scope: Scope) -> tuple[bytes, bytes]:
+    """Returns the position before a scope, and its last."""
+    if scope.is_agent_prefix:
+        namespace = namespace_key(scope.namespace)
+        last = namespace + terminated(scope.agent_id + LAST_SUFFIX) + terminated("")
+        return namespace + escaped(scope.agent_id), last
+    agent = agent_key(scope.namespace, scope.agent_id)
+    last_key = scope.prefix if scope.is_whole_key else scope.prefix + LAST_SUFFIX
+    return agent + escaped(scope.prefix), agent + terminated(last_key)
+
+
+def _position(scope: Scope, agent_id: str, key: str) -> bytes:
+    """Returns the position after a key, or after all keys that are cut off to the same path."""
+    if not (key or scope.is_agent_prefix):
+        return b""
+    if scope.delimiter and key.startswith(scope.prefix):
+        end = key.find(scope.delimiter, len(scope.prefix))
+        key = key if end < 0 else key[: end + len(scope.delimiter)] + LAST_SUFFIX
+    return latest_key(scope.namespace, agent_id, key)

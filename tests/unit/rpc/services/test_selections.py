@@ -1,0 +1,343 @@
+"""Selections, through the gRPC API of a real node, against plain scans and Python."""
+
+import asyncio
+import json
+from random import Random
+
+import msgspec
+import pytest
+from statehouse._search.words import WordIndex
+from statehouse._shared import conditions, store_items, words
+from statehouse_proto.v2.state_pb2 import ScanResponse
+from statehouse_server.rpc.services.selections import filters
+from statehouse_server.storage import page_pool, pages
+
+from tests.helpers.served_node import CallError, fork, operation, rule, run, serving
+from tests.unit.rpc.services.test_exchange import Stream
+from tests.unit.rpc.services.test_nearest import cosine, on_a_node, packed
+
+AGENTS = ["s/a", "s/ab", "s/b", "s/c", "t"]
+KEYS = [f"{path}:{n}" for path in ("", "x/", "x/y/", "z/") for n in range(5)] + ["x", "x/", "é"]
+TEXTS = ["running dogs", "a dog ran", "Café cafe", "我喜欢喝绿茶", "मुझे चाय पसंद है", "hotdog dog dog"]
+FIELD_VALUES = [None, True, 0, 1, 2.5, -3, "", "a", "ab", "é", [1], [1, 2], {"x": 1}]
+CONDITIONS = [
+    ["n", "$eq", 1],
+    ["n", "$gt", 0],
+    ["n", "$lte", "ab"],
+    ["n", "$exists", False],
+    ["n", "$nin", [0, "a"]],
+    ["n", "$contains", [1]],
+    ["n.x", "$eq", 1],
+    ["value", "$ne", 7],
+]
+
+
+async def select(served, agent_id="a", prefix="", at=None, **selection):
+    request = {"namespace": "ns", "agent_id": agent_id, "prefix": prefix, "selection": selection}
+    result = ScanResponse()
+    for message in await served.call("state", "Scan", **request, at=point(at)):
+        result.MergeFrom(message)
+    assert result.HasField("selected")
+    return result
+
+
+def point(commit_ts):
+    return None if commit_ts is None else {"commit_ts": commit_ts}
+
+
+def keys_of(response):
+    return [record.key for record in response.records]
+
+
+def change(agent_id, **kind):
+    return {"namespace": "ns", "agent_id": agent_id, "system_change": kind}
+
+
+async def erase(served, agent_id, **erasure):
+    await served.commit(change(agent_id, erasure=erasure))
+    while served.files.store.head.erasures:
+        await asyncio.sleep(0.005)
+
+
+def value_of(record):
+    return json.loads(record.value.json) if record.value.json else record.value.raw
+
+
+class Trial:
+    """Changes a store at random, and compares selections with what plain scans find."""
+
+    def __init__(self, served, seed):
+        self.served, self.random = served, Random(seed)
+        self.agents_at = {0: set()}
+        """The agents that existed at each commit_ts."""
+
+    async def change(self):
+        random, served, last = self.random, self.served, max(self.agents_at)
+        agent_id, existing, roll = random.choice(AGENTS), set(self.agents_at[last]), random.random()
+        if roll < 0.75 or not existing:
+            keys = random.sample(KEYS, random.choice([1, 1, 2, 12]))
+            await served.commit(*(self._write(agent_id, key) for key in keys))
+            existing.add(agent_id)
+        elif agent_id not in existing:
+            await served.commit(fork(agent_id, random.choice(sorted(existing)), last))
+            existing.add(agent_id)
+        elif roll < 0.85:
+            await served.commit(change(agent_id, removal={}))
+            existing.remove(agent_id)
+        elif roll < 0.93:
+            await erase(served, agent_id, **random.choice([{"prefix": "x/"}, {"key": ":1"}]))
+        else:
+            await served.commit(rule("s/", versions=random.choice([1, 2])))
+            self.agents_at[served.files.store.head.commit_ts] = existing
+            self.clock.append(self.clock[-1] + 2 * 3600 * 10**6)
+            for _ in range(4):
+                await served.trim_step()
+        self.agents_at[served.files.store.head.commit_ts] = existing
+
+    def _write(self, agent_id, key):
+        random = self.random
+        fields = {"n": random.choice(FIELD_VALUES), "text": random.choice(TEXTS)}
+        value = random.choice([fields] * 8 + [{}, 7, "a dog"])
+        if random.random() < 0.2:
+            return operation(agent_id, key, None)
+        attachment = {"embedding": ["m", 2, packed([random.randint(-9, 9), random.randint(1, 9)])]}
+        if random.random() < 0.3:
+            attachment["langgraph"] = '{"updated_at": "2001-01-01T00:00:00+00:00"}'
+        content = {"json": json.dumps(value).encode()}
+        content["attachment"] = msgspec.msgpack.encode(attachment)
+        return operation(agent_id, key, None) | {"value": content}
+
+    async def compare(self):
+        random, points = self.random, sorted(self.agents_at)
+        self.at = random.choice([points[-1], points[-1], *points[-4:], random.choice(points)])
+        self.is_across = random.random() < 0.5
+        self.agent_id = random.choice(["", "s/", "s/a"] if self.is_across else AGENTS)
+        self.prefix = random.choice(["", "", "x", "x/", "x/y/", "z/:1"])
+        check = random.choice([self.orders] * 3 + [self.paths, self.keywords, self.nearest])
+        self.is_whole_key = bool(self.prefix) and check != self.paths and random.random() < 0.3
+        self.only_items = check != self.paths and random.random() < 0.5
+        self.conditions = random.sample(CONDITIONS, random.choice([0, 1, 1, 2]))
+        try:
+            rows = await self._scanned()
+        except CallError as error:
+            assert error.reason == "REASON_TRIMMED"  # noqa: PT017
+            with pytest.raises(CallError, match="no longer kept"):
+                await self._select(count=True)
+        else:
+            await check(rows)
+
+    async def _scanned(self):
+        agents, rows = [self.agent_id], []
+        if self.is_across:
+            agents = sorted(a for a in self.agents_at[self.at] if a.startswith(self.agent_id))
+        for agent_id in agents:
+            names = {"namespace": "ns", "agent_id": agent_id, "at": point(self.at)}
+            if self.is_whole_key:
+                found = [(await self.served.call("state", "Get", **names, key=self.prefix)).record]
+            else:
+                messages = await self.served.call("state", "Scan", **names, prefix=self.prefix)
+                found = [record for message in messages for record in message.records]
+            for record in found:
+                record.agent_id = agent_id * self.is_across
+                if record.exists and (store_items.is_item(record.key) or not self.only_items):
+                    rows.append(record)
+        return rows
+
+    def _matches(self, rows):
+        is_match = conditions.compile_conditions(self.conditions)
+        return [row for row in rows if is_match(conditions.as_fields(value_of(row)))]
+
+    async def _select(self, **selection):
+        selection |= {"is_agent_prefix": self.is_across, "is_whole_key": self.is_whole_key}
+        selection |= {"only_items": self.only_items, "conditions": map(json.dumps, self.conditions)}
+        return await select(self.served, self.agent_id, self.prefix, self.at, **selection)
+
+    async def orders(self, rows):
+        random, rows = self.random, self._matches(rows)
+        assert (await self._select(count=True)).selected.count == len(rows)
+        order, descending = random.choice(["name", "newest", "field"]), random.random() < 0.5
+        selection = {"limit": random.choice([1, 3, 40])}
+        if order == "newest":
+            selection["newest"] = True
+            rows.sort(
+                key=lambda row: 0 if b"2001" in row.value.attachment else -row.committed_at_us
+            )
+        elif order == "field":
+            selection["by_field"] = {"field": "n", "descending": descending}
+            rows = sorted_by_n(rows, descending)
+        offset = random.choice([0, 0, 2])
+        page = await self._select(**selection, offset=offset)
+        found = list(page.records)
+        while page.selected.HasField("next"):
+            page = await self._select(**selection, after=page.selected.next)
+            assert page.records
+            found += page.records
+        assert found == rows[offset:]
+
+    async def paths(self, rows):
+        self.conditions, found, after = [], [], None
+        ends = [row.key.find(":", len(self.prefix)) + 1 or None for row in rows]
+        paths = [(r.agent_id or self.agent_id, r.key[:e]) for r, e in zip(rows, ends, strict=True)]
+        while True:
+            selected = (await self._select(delimiter=":", limit=3, after=after)).selected
+            found += [(group.agent_id, path) for group in selected.paths for path in group.paths]
+            if not selected.HasField("next"):
+                break
+            after = selected.next
+        assert found == list(dict.fromkeys(paths))
+
+    async def keywords(self, rows):
+        query, scores = " ".join(self.random.sample([*TEXTS, "og", "पसंद"], 2)), {}
+        for agent_id in {row.agent_id for row in rows}:
+            index = WordIndex()
+            for row in [row for row in rows if row.agent_id == agent_id]:
+                text = words.record_text(row.key, value_of(row))
+                if self.only_items:
+                    text = store_items.item_text(row.key, conditions.as_fields(value_of(row)))
+                index.add(row.key, text)
+            scores |= {(agent_id, key): score for key, score in index.scores(query).items()}
+        result = await self._select(keywords=query, limit=500)
+        if result.selected.needs_index:
+            assert self.served.files.store.page_pool.capacity_bytes < 10**6
+            return
+        names = [(row.agent_id, row.key) for row in self._matches(rows)]
+        expected = {name: scores[name] for name in names if name in scores}
+        found = [(record.agent_id, record.key) for record in result.records]
+        found_scores = dict(zip(found, result.selected.ranking.scores, strict=True))
+        assert found_scores == pytest.approx(expected, rel=1e-12)
+        assert found == sorted(found, key=lambda name: (-found_scores[name], name))
+
+    async def nearest(self, rows):
+        def score(row):
+            data = msgspec.msgpack.decode(row.value.attachment)["embedding"][2]
+            return cosine(memoryview(data).cast("h"), (3, 1))
+
+        ranking = {"vector": packed((3, 1)), "models": ["m"], "limit": 5}
+        result, matches = await self._select(nearest=ranking, limit=5), self._matches(rows)
+        assert all(record in matches for record in result.records)
+        best = sorted(map(score, matches), reverse=True)[:5]
+        assert [*map(score, result.records)] == pytest.approx(best)
+
+
+def sorted_by_n(rows, descending):
+    def field(row):
+        return conditions.as_fields(value_of(row)).get("n")
+
+    def key(row):
+        value = field(row)
+        value = json.dumps(value, separators=",:") if isinstance(value, list | dict) else value
+        return isinstance(value, str), value
+
+    present = sorted([row for row in rows if field(row) is not None], key=key, reverse=descending)
+    return present + [row for row in rows if field(row) is None]
+
+
+@pytest.mark.parametrize(("seed", "pool_bytes"), [(0, 10**8), (1, 10**8), (2, 40_000), (3, 0)])
+def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
+    monkeypatch.setattr(pages, "_PAGE_ROWS", 5)
+    monkeypatch.setattr(pages, "_PAGE_PATHS", 3)
+    monkeypatch.setattr(page_pool, "_MARKS_MAX", 3)
+    monkeypatch.setattr(page_pool, "_LOGGED_WRITES_MAX", 30)
+    clock = [1_700_000_000_000_000]
+
+    async def scenario():
+        async with serving(tmp_path, now_us=lambda: clock[-1]) as served:
+            served.files.store.set_page_pool_size(pool_bytes)
+            trial, pool = Trial(served, seed), served.files.store.page_pool
+            trial.clock = clock
+            for _ in range(60):
+                clock.append(clock[-1] + 1)
+                await trial.change()
+                for _ in range(4):
+                    await trial.compare()
+                assert pool.size_bytes <= pool_bytes
+            assert bool(pool.counts.hits) == bool(pool_bytes)
+            assert pool.counts.evictions or pool_bytes != 40_000
+
+    run(scenario)
+
+
+@on_a_node
+async def test_a_write_costs_the_next_selection_one_row(served):
+    await served.commit(*(("a", f"k{n:03}", json.dumps({"n": n})) for n in range(600)))
+    wanted, counts = ['["n","$eq",7]'], served.files.store.page_pool.counts
+    assert keys_of(await select(served, conditions=wanted, limit=9)) == ["k007"]
+    misses = counts.misses
+    first = await served.commit(("a", "k007", None), ("a", "k300x", '{"n":7}'))
+    assert keys_of(await select(served, conditions=wanted, limit=9)) == ["k300x"]
+    before = await select(served, at=first.commit_ts - 1, conditions=wanted, limit=9)
+    assert (keys_of(before), counts.misses) == (["k007"], misses)
+
+
+@on_a_node
+async def test_no_erased_value_stays_in_the_pool(served):
+    def pooled():
+        entries = served.files.store.page_pool._by_last_use
+        return b" ".join(row.value for entry in entries for row in entry.page.rows)
+
+    first = await served.commit(("a", "ada/1", '"secret"'), ("a", "bob/1", '"kept"'))
+    await served.commit(fork("f", "a", first.commit_ts))
+    await served.commit(("a", "ada/1", '"later secret"'))
+    for at in (None, first.commit_ts):
+        for prefix in ("ada/", "bob/"):
+            await select(served, "f", prefix, at, count=True)
+            await select(served, "a", prefix, at, keywords="secret", limit=1)
+        await select(served, "", "", at, is_agent_prefix=True, count=True)
+    assert b"secret" in pooled()
+
+    with served.files.store.view() as earlier:
+        spans = earlier.page_reader(earlier.commit_ts).parts(pages.Scope("ns", "", "a", True))
+        for _ in range(3):
+            next(spans)  # It has begun to read a page.
+        await erase(served, "a", prefix="ada/")
+        list(spans)
+    assert b"secret" not in pooled()
+    assert b"kept" in pooled()
+
+
+@on_a_node
+async def test_what_the_node_cannot_test_is_returned_and_stops_the_offset(served):
+    costly = json.dumps({"n": [0] * 100_000})
+    await served.commit(*(("a", key, '{"n":[1]}') for key in "abde"), ("a", "c", costly))
+    wanted = ['["n","$contains",[1,1]]']
+    assert len(costly) * 2 * filters._CONTAINED_WEIGHT > filters._WORK_PER_STEP
+
+    page = await select(served, conditions=wanted, offset=3, limit=1)
+    assert [(each.key, each.is_untested) for each in page.records] == [("c", True), ("d", False)]
+    assert (page.selected.skipped, page.selected.next.key) == (2, "d")
+    counted = await select(served, conditions=wanted, count=True)
+    assert (counted.selected.count, keys_of(counted)) == (4, ["c"])
+    ordered = await select(served, by_field={"field": "n"}, offset=1, limit=1)
+    assert (keys_of(ordered), ordered.selected.skipped) == (["c", "a", "b"], 0)
+    assert (await select(served, keywords="n", limit=1)).selected.needs_index
+
+
+@on_a_node
+async def test_a_short_selection_takes_one_reply_and_a_long_one_a_stream(served):
+    await served.commit(*(("a", f"k{n}", json.dumps("x" * 4000)) for n in range(100)))
+    await served.commit(*(("b", f"k{n}", json.dumps("x" * 4000)) for n in range(300)))
+    scans = [{"namespace": "ns", "agent_id": a, "selection": {"limit": 999}} for a in "ab"]
+    calls = [{"id": number, "scan": scan} for number, scan in enumerate(scans, 1)]
+    replies = await Stream(served).round_trip(*calls)
+    assert (len(replies[1].scan.records), replies[2].needs_stream) == (100, True)
+
+
+@on_a_node
+async def test_an_invalid_selection_is_rejected(served):
+    for selection in (
+        {"offset": 2**17, "limit": 1},
+        {"is_whole_key": True},
+        {"conditions": ["secret"]},
+        {"keywords": "é" * 40_000},
+        {"keywords": "a", "offset": 1},
+        {"nearest": {"limit": 1}},
+        {"delimiter": ""},
+        {"delimiter": ":", "conditions": ['["a","$eq",1]']},
+        {"by_field": {"field": "x" * 2000}},
+        {"by_field": {"field": "x"}, "after": {"value": "secret"}},
+        {"newest": True, "after": {"value": '"secret"'}},
+    ):
+        with pytest.raises(CallError) as failure:
+            await select(served, **selection)
+        assert failure.value.reason == "REASON_INVALID_ARGUMENT"
+        assert "secret" not in failure.value.text
