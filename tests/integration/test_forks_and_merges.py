@@ -103,7 +103,7 @@ class TestForksAndMerges:
         ("options", "both"),
         [
             ({"strategy": "source"}, ["base", "theirs"]),
-            ({"strategy": {"": "error", "bo": "target"}}, ["base", "ours"]),
+            ({"strategy": {"": "error", "both": "target"}}, ["base", "ours"]),
             ({"strategy": {"both": "union"}}, ["base", "ours", "theirs"]),
             ({"resolve": lambda key, base, ours, theirs: [key]}, ["both"]),
             ({"resolve": lambda *_: ABSENT}, None),

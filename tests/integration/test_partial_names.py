@@ -1,9 +1,10 @@
-"""A prefix that ends within a name erases and rolls back nothing, unless that is meant."""
+"""A prefix that ends within a name erases, rolls back and merges nothing, unless that is meant."""
 
 import pytest
 from click.testing import CliRunner
 from statehouse._calls import erasure
 from statehouse.cli.main import cli
+from statehouse.errors import MergeConflictError
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.helpers.commits import assert_nothing_written
@@ -145,3 +146,32 @@ def test_the_commands_make_the_same_check(cluster, client, agent_id, command):
     assert client.list_keys(agent_id) == ["user-1", "user-10"]
     assert CliRunner().invoke(cli, [*arguments, "--partial-names"]).exit_code == 0
     assert client.list_keys(agent_id) == []
+
+
+def test_a_merge_takes_a_longer_name_only_if_it_is_meant(client, agent_id):
+    put_all(client, agent_id, ["user-20"])
+    client.fork(agent_id, trial := f"{agent_id}-trial")
+    written_at = put_all(client, trial, ["user-1/plan", "user-10/plan", "user-2", "user-2:plan"])
+    for dry_run in (True, False):
+        with pytest.raises(InvalidRequestError, match="'user-10/plan'"):
+            client.merge(trial, agent_id, prefix="user-1", dry_run=dry_run)
+    assert_nothing_written(client, after=written_at)
+    assert len(client.merge(trial, agent_id, prefix="user-2").written) == 2
+    assert len(client.merge(trial, agent_id, prefix="user-1", partial_names=True).written) == 2
+
+
+@pytest.mark.parametrize("others", [{}, {"": "target"}])
+def test_a_strategy_settles_a_longer_name_only_if_it_is_meant(client, agent_id, others):
+    put_all(client, agent_id, ["other"])
+    client.fork(agent_id, trial := f"{agent_id}-trial")
+    for key in ("goal", "goal/next", "goal_budget"):
+        client.put(agent_id, key, "live")
+        client.put(trial, key, "trial")
+    strategy = {"goal": "source"} | others
+    with pytest.raises(MergeConflictError, match="middle of the name 'goal_budget'") as caught:
+        client.merge(trial, agent_id, strategy=strategy)
+    assert [conflict.key for conflict in caught.value.conflicts] == ["goal_budget"]
+    named = client.merge(trial, agent_id, strategy=strategy | {"goal_": "target"}, dry_run=True)
+    assert [merged.key for merged in named.written] == ["goal", "goal/next"]
+    client.merge(trial, agent_id, strategy=strategy, partial_names=True)
+    assert client.get(agent_id, "goal_budget") == "trial"

@@ -513,7 +513,7 @@ class Steps:
         self.log("merge", source, "into", target, repr(prefix), "choose", choice)
 
         def merge(**options):
-            return self.admin.merge(source, target, prefix=prefix, **options)
+            return self.admin.merge(source, target, prefix=prefix, partial_names=True, **options)
 
         # Only the plan says which keys the source changed.
         allowed = self.owner_errors("merge", OWNERS.values(), target, source, None)

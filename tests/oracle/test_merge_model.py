@@ -110,7 +110,9 @@ class History:
             return theirs if fork_wins else ours
 
         atomic = self.random.random() < 0.5
-        await self.client.merge(*names, resolve=resolve, prefix=prefix, source_at=at, atomic=atomic)
+        await self.client.merge(
+            *names, resolve=resolve, prefix=prefix, partial_names=True, source_at=at, atomic=atomic
+        )
         assert sorted(resolved) == conflicts
         for key in changed:
             if fork_wins or key not in conflicts:

@@ -1,4 +1,4 @@
-"""Keeps an erasure or a rollback of the prefix `user-1` away from the keys of `user-10`."""
+"""Keeps an erasure, rollback or merge of the prefix `user-1` away from the keys of `user-10`."""
 
 from collections.abc import Iterable
 from typing import Final

@@ -2138,6 +2138,8 @@ export interface components {
         /**
          * MergeRequest
          * @description `strategy` resolves conflicts: one for all keys, or one for each key prefix.
+         *
+         *     A prefix that ends within a name, as `user-1` does in `user-10`, needs `partial_names`.
          */
         MergeRequest: {
             source: string;
@@ -2148,6 +2150,8 @@ export interface components {
             } | null;
             /** @default  */
             prefix?: string;
+            /** @default false */
+            partial_names?: boolean;
             /**
              * @description A commit_ts, an RFC 3339 time with an offset, or a label.
              * @default null

@@ -102,6 +102,8 @@ export interface MergeOptions extends WriteOptions {
   /** One for all keys, or one for each key prefix. */
   strategy?: MergeStrategy | Record<string, MergeStrategy> | undefined;
   prefix?: string;
+  /** Let `prefix` and those of `strategy` end within a name, as `user-1` does in `user-10`. */
+  partialNames?: boolean | undefined;
   /** The point of the source to merge. Defaults to now. */
   sourceAt?: At | undefined;
   /** Only report what would be written, and the conflicts. */
@@ -112,6 +114,7 @@ export const MERGE_NAMES: Names<MergeOptions> = {
   ...WRITE_NAMES,
   strategy: true,
   prefix: true,
+  partialNames: true,
   sourceAt: true,
   dryRun: true,
 };

@@ -63,3 +63,13 @@ test("a number is the same thread id as its text", async () => {
   await saver.put(thread(7), emptyCheckpoint(), metadata, {});
   expect(await saver.getTuple(thread("7"))).toBeDefined();
 });
+
+test("a merge's prefix ends within a name only with partialNames", async () => {
+  const client = connect();
+  await client.put("live", "user-1", 1);
+  await client.fork("live", "trial");
+  await client.put("trial", "user-10", 2);
+  await expect(client.merge("trial", "live", { prefix: "user-1" })).rejects.toThrow("user-10");
+  await client.merge("trial", "live", { prefix: "user-1", partialNames: true });
+  expect(await client.get("live", "user-10")).toBe(2);
+});

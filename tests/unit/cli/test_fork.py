@@ -71,7 +71,8 @@ def test_merge_reports_what_it_wrote(ctl, client, ts, forked):
 
 def test_merge_of_a_prefix_at_an_earlier_point(ctl, client, ts, forked):
     client.put("b", "goal", "west")
-    assert ctl("merge", "b", "a", "--prefix", "go", "--at", ts(4)).code == 0
+    assert "--partial-names" in ctl("merge", "b", "a", "--prefix", "go").err
+    assert ctl("merge", "b", "a", "--prefix", "go", "--partial-names", "--at", ts(4)).code == 0
     assert (client.get("a", "goal"), client.get("a", "draft")) == ("south", {"n": 1})
 
 

@@ -303,3 +303,17 @@ def test_persistent_conflict_is_raised(merge_on, monkeypatch):
             await client.merge("s", "t")
 
     merge_on(scenario)
+
+
+@pytest.mark.parametrize("strategy", ["union", lambda key, base, ours, theirs: ours + theirs])
+def test_a_resolved_conflict_keeps_a_ttl_that_both_sides_have(merge_on, strategy):
+    async def scenario(client):
+        ttls = {"both": (600, 900), "source": (600, None), "target": (None, 900)}
+        for key, (in_source, in_target) in ttls.items():
+            await client.put("s", key, ["s"], ttl=in_source)
+            await client.put("t", key, ["t"], ttl=in_target)
+        await client.merge("s", "t", strategy=strategy)
+        assert await client.get("t", "both") == ["t", "s"]
+        assert await client.tooling.get_ttls("t", ttls) == {"both": timedelta(seconds=600)}
+
+    merge_on(scenario)

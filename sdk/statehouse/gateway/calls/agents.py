@@ -82,12 +82,16 @@ async def fork(caller: Caller, request: ForkRequest) -> ForkPoint:
 
 
 class MergeRequest(Write):
-    """`strategy` resolves conflicts: one for all keys, or one for each key prefix."""
+    """`strategy` resolves conflicts: one for all keys, or one for each key prefix.
+
+    A prefix that ends within a name, as `user-1` does in `user-10`, needs `partial_names`.
+    """
 
     source: Name
     target: Name
     strategy: StrategyName | dict[str, StrategyName] | None = None
     prefix: str = ""
+    partial_names: bool = False
     source_at: Point = None
     dry_run: bool = False
 
@@ -134,6 +138,7 @@ async def merge(caller: Caller, request: MergeRequest) -> Merge:
         request.target,
         strategy=request.strategy,
         prefix=request.prefix,
+        partial_names=request.partial_names,
         source_at=point(request.source_at),
         dry_run=request.dry_run,
         **request.commit_metadata(),
