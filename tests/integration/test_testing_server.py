@@ -106,3 +106,53 @@ def test_each_test_has_a_fresh_namespace_also_under_xdist(tmp_path):
         timeout=120,
     )
     assert "4 passed" in result.stdout, result.stdout + result.stderr
+
+
+SHARED_CLIENT_MODULE = """
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from statehouse import AsyncStatehouse, Statehouse
+
+client, async_client = Statehouse(), AsyncStatehouse()
+
+@pytest.fixture(autouse=True)
+def elsewhere(monkeypatch, tmp_path):
+    monkeypatch.setenv("STATEHOUSE_URL", str(tmp_path / "unused"))
+
+def test_blocking(statehouse):
+    client.put("policy", "limit", 1)
+
+def test_asyncio(statehouse):
+    asyncio.run(async_client.put("policy", "limit", 2))
+
+def test_in_a_thread_that_nobody_asks(statehouse):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(client.put, "policy", "limit", 3)
+
+def test_with_its_own_client(statehouse):
+    with Statehouse() as own:
+        own.put("policy", "limit", 4)
+
+def test_without_the_fixture():
+    client.put("policy", "other", 5)
+"""
+
+
+def test_a_call_to_the_real_database_fails_a_test_that_has_the_fixture(tmp_path):
+    (tmp_path / "test_agent.py").write_text(SHARED_CLIENT_MODULE)
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    with Server() as real, real.client() as client:
+        output = subprocess.run(
+            [sys.executable, "-m", "pytest", "-p", "statehouse.testing.plugin", str(tmp_path)],
+            cwd=tmp_path,
+            env=environment | {"STATEHOUSE_URL": real.url},
+            capture_output=True,
+            text=True,
+            timeout=120,
+        ).stdout
+        assert client.list_keys("policy") == ["other"]
+    assert "2 failed, 3 passed, 1 error" in output, output
+    assert f"called the real database {real.url}" in output
