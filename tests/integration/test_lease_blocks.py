@@ -1,6 +1,8 @@
 """What a lease's block fences, and what it spares. `test_scopes.py` tries every method in one."""
 
 import asyncio
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -148,3 +150,75 @@ def test_an_integration_that_needs_the_other_kind_of_client_is_fenced(client, ot
         with pytest.raises(LeaseLostError):
             asyncio.run(chat.append({"role": "user", "content": "stale"}))
     assert other.list_keys(agent_id) == []
+
+
+@pytest.mark.parametrize("is_closed_first", [False, True])
+def test_a_generators_consumer_can_acquire_again_and_its_earlier_tasks_stay_fenced(
+    cluster, other, agent_id, is_closed_first
+):
+    async def lead(client):
+        async with client.lease(agent_id, "leader"):
+            yield
+
+    async def main(client):
+        async def write_late():
+            await is_held_again.wait()
+            await client.put(agent_id, "stale", True)
+
+        is_held_again = asyncio.Event()
+        await anext(first := lead(client))
+        late = asyncio.create_task(write_late())
+        other.leases.revoke(agent_id, "leader")
+        with pytest.raises(LeaseLostError):
+            await client.put(agent_id, "stale", True)
+        if is_closed_first:  # asyncio closes an abandoned generator in a task of its own.
+            await asyncio.ensure_future(first.aclose())
+            await client.put(agent_id, "between", True)
+        async for _ in lead(client):
+            await client.put(agent_id, "fresh", True)
+            is_held_again.set()
+            with pytest.raises(LeaseLostError):
+                await late
+        await asyncio.ensure_future(first.aclose())
+        await client.put(agent_id, "afterwards", True)
+        await client.close()
+
+    asyncio.run(main(AsyncStatehouse(cluster.endpoints)))
+    assert set(other.list_keys(agent_id)) - {"between"} == {"afterwards", "fresh"}
+
+
+def test_a_lost_block_is_fenced_again_after_a_new_acquisition_inside_it(client, other, agent_id):
+    with lost_at_the_end(), client.lease(agent_id, "map"):
+        other.leases.revoke(agent_id, "map")
+        with client.lease(agent_id, "map"):
+            client.put(agent_id, "map", "fresh")
+        with pytest.raises(LeaseLostError):
+            client.put(agent_id, "map", "stale")
+    assert client.get(agent_id, "map") == "fresh"
+
+
+FORKING_PROGRAM = """
+import multiprocessing, sys
+from statehouse import Statehouse
+from statehouse._calls import outside_reads
+
+def work():
+    assert not outside_reads.blocks.get()
+    assert is_released.wait(60)
+    client.put("jobs", "result", "done")
+
+processes = multiprocessing.get_context("fork")
+is_released = processes.Event()
+with Statehouse(sys.argv[1]) as client:
+    with client.lease("jobs", "start"), client.begin_transaction():
+        (worker := processes.Process(target=work)).start()
+    is_released.set()
+    worker.join()
+    print(client.get("jobs", "result"))
+"""
+
+
+def test_a_forked_child_starts_without_blocks(tmp_path):
+    command = [sys.executable, "-c", FORKING_PROGRAM, str(tmp_path / "data")]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.stdout == "done\n", result.stderr

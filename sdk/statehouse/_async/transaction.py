@@ -104,7 +104,7 @@ class AsyncTransaction(BaseTransaction):
 
         Raises:
             TypeMismatchError: The value is not valid for `type`.
-            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         result = await self.get_state(agent_id, key, namespace=namespace)
@@ -127,7 +127,7 @@ class AsyncTransaction(BaseTransaction):
             have version 0 and commit_ts 0.
 
         Raises:
-            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return await self._session.run(self._get, agent_id, key, namespace)
@@ -249,7 +249,10 @@ class AsyncTransaction(BaseTransaction):
         text: Callable[[StateResult], str | None] | None = None,
         namespace: str | None = None,
     ) -> list[SearchHit]:
-        """Search the transaction's snapshot, without its own writes, as the client's `search` does.
+        """Search the transaction's snapshot, as the client's `search` does.
+
+        A hit that the transaction has deleted is omitted, and one that it has put has the new
+        value. Its new keys are not found.
 
         The hits appear in `explain`. One that the transaction then puts or deletes must be
         unchanged at the commit. To require that of another hit, `get` it.

@@ -1,4 +1,4 @@
-"""Remembers what a transaction's block has read without making it a condition.
+"""Remembers what the block of a transaction or a chat step has read without making it a condition.
 
 That is the hits of its searches, and whatever it reads through the client. If the transaction then
 puts or deletes such a key, the key must be unchanged, or another writer's update would be lost.
@@ -6,7 +6,8 @@ puts or deletes such a key, the key must be unchanged, or another writer's updat
 A context variable passes the block on to the client, also in the tasks that the block starts.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import os
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
@@ -19,11 +20,14 @@ from statehouse.models.state import StateResult
 blocks: Final[ContextVar[tuple["Block", ...]]] = ContextVar("transactions", default=())
 """The blocks that the current code runs in, or was started by. Some may have ended."""
 
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: blocks.set(()))
+
 Agent = tuple[str, str]
 """A namespace and an agent id."""
 
 
-class _Seen(NamedTuple):
+class Seen(NamedTuple):
     """The commit_ts at which a key was read, and its version then, unless it was only listed."""
 
     commit_ts: int
@@ -51,7 +55,7 @@ class Span(NamedTuple):
 
 
 class Block:
-    """The base class of a transaction, which follows one client's reads while its block runs."""
+    """A transaction or a chat step, which follows one client's reads while its block runs."""
 
     _followed: ClientConfig | None = None
     """Identifies that client. None outside the block, also in contexts that have inherited it."""
@@ -79,7 +83,7 @@ class OutsideReads:
     __slots__ = ("_erasures", "_keys", "_overwritten", "_spans")
 
     def __init__(self) -> None:
-        self._keys: dict[bytes, _Seen] = {}
+        self._keys: dict[bytes, Seen] = {}
         self._spans: dict[Agent, list[Span]] = {}
         self._overwritten: list[bytes] = []
         self._erasures: list[tuple[state.Operation, int]] = []
@@ -90,7 +94,7 @@ class OutsideReads:
         for record in records:
             address = commits.key_address(*agent, record.key)
             if self._seen(address) is None:
-                self._keys[address] = _Seen(record.served_at, record.version)
+                self._keys[address] = Seen(record.served_at, record.version)
 
     def note_span(self, agent: Agent, span: Span) -> None:
         """Record a scan, or a listing of keys."""
@@ -98,7 +102,7 @@ class OutsideReads:
 
     def note_overwrite(self, address: bytes) -> None:
         """Record that the transaction puts or deletes a key."""
-        if self._seen(address) is not None:
+        if self.has_read(address):
             self._overwritten.append(address)
 
     def note_own_commit(
@@ -112,10 +116,10 @@ class OutsideReads:
                 self._erasures.append((operation, response.commit_ts))
             elif operation.key and operation.action != state.ACTION_TOUCH and not result.skipped:
                 names = operation.namespace, operation.agent_id, result.key or operation.key
-                written = _Seen(response.commit_ts, response.versions[index])
+                written = Seen(response.commit_ts, response.versions[index])
                 self._note_own_write(commits.key_address(*names), operation.action, written)
 
-    def _note_own_write(self, address: bytes, action: int, written: _Seen) -> None:
+    def _note_own_write(self, address: bytes, action: int, written: Seen) -> None:
         if (seen := self._seen(address)) is None:
             return
         # These carry another writer's update over, which then shows as a gap in the versions.
@@ -123,31 +127,35 @@ class OutsideReads:
         if not builds_on_value or seen.version is None or written.version == seen.version + 1:
             self._keys[address] = written
 
-    def conditions(self) -> Iterator[bytes]:
-        """Yield the preconditions that the transaction's commit needs."""
+    def has_read(self, address: bytes) -> bool:
+        """Return whether a recorded read covers the key."""
+        return self._seen(address) is not None
+
+    def conditions(self, exempt: Container[bytes] = ()) -> Iterator[bytes]:
+        """Yield the preconditions that the transaction's commit needs, except for some keys."""
         for address in self._overwritten:
-            if (seen := self._seen(address)) is not None:
+            if address not in exempt and (seen := self._seen(address)) is not None:
                 erased_at = [at for erasure, at in self._erasures if _erases(erasure, address)]
                 yield commits.expects_unchanged_since(address, max([seen.commit_ts, *erased_at]))
 
-    def _seen(self, address: bytes) -> _Seen | None:
+    def _seen(self, address: bytes) -> Seen | None:
         if (seen := self._keys.get(address)) is not None or not self._spans:
             return seen
-        names = _names_in(address)
+        names = names_in(address)
         for span in self._spans.get((names.namespace, names.agent_id), ()):
             if span.covers(names.key):
-                return _Seen(span.served_at, span.versions.get(names.key, 0))
+                return Seen(span.served_at, span.versions.get(names.key, 0))
         return None
 
 
-def _names_in(address: bytes) -> state.GetRequest:
-    # The encoded namespace, agent id and key are already a valid GetRequest.
+def names_in(address: bytes) -> state.GetRequest:
+    """Decode a `commits.key_address`, which is already a valid GetRequest."""
     return state.GetRequest.FromString(address)
 
 
 def _erases(operation: state.Operation, address: bytes) -> bool:
     """Return whether an erasure, or the removal of an agent, covers a key."""
-    names, erasure = _names_in(address), operation.system_change.erasure
+    names, erasure = names_in(address), operation.system_change.erasure
     if (names.namespace, names.agent_id) != (operation.namespace, operation.agent_id):
         return False
     return names.key == erasure.key if erasure.key else names.key.startswith(erasure.prefix)

@@ -170,7 +170,7 @@ class Lease(HeldLease):
             self._block = None
             # Again, in case of an interruption: a fence that stayed would fail all later writes.
             if block is not None:
-                block.end_release()
+                block.exit()
 
 
 class Leases(Group):

@@ -105,7 +105,7 @@ class Transaction(BaseTransaction):
 
         Raises:
             TypeMismatchError: The value is not valid for `type`.
-            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         result = self.get_state(agent_id, key, namespace=namespace)
@@ -126,7 +126,7 @@ class Transaction(BaseTransaction):
             have version 0 and commit_ts 0.
 
         Raises:
-            InvalidRequestError: This transaction has called `increment` or `create` on the key.
+            InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return self._session.run(self._get, agent_id, key, namespace)
@@ -246,7 +246,10 @@ class Transaction(BaseTransaction):
         text: Callable[[StateResult], str | None] | None = None,
         namespace: str | None = None,
     ) -> list[SearchHit]:
-        """Search the transaction's snapshot, without its own writes, as the client's `search` does.
+        """Search the transaction's snapshot, as the client's `search` does.
+
+        A hit that the transaction has deleted is omitted, and one that it has put has the new
+        value. Its new keys are not found.
 
         The hits appear in `explain`. One that the transaction then puts or deletes must be
         unchanged at the commit. To require that of another hit, `get` it.

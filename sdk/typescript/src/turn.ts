@@ -121,7 +121,10 @@ export class ChatTurn implements StepState {
         return undefined;
       },
       onStepFinish: (step) => this.#enqueue(() => this.#finishStep(step)),
-      experimental_onToolCallStart: (event) => this.#tools.start(event, !this.#isInStep),
+      experimental_onToolCallStart: (event) => {
+        this.#step.beginTool();
+        this.#tools.start(event, !this.#isInStep);
+      },
       experimental_onToolCallFinish: (event) => this.#tools.finish(event),
       abortSignal: this.#cancellation.signal,
     };

@@ -4,10 +4,15 @@ import {
   decodeValue,
   encodeValue,
   type KeyRange,
+  type SearchHit,
+  type SearchRange,
   type StateRecord,
   type ValueOptions,
 } from "./records.js";
 import type { Schemas } from "./transport.js";
+
+/** The gateway's default and maximum for the hits of one search. */
+const [SEARCH_LIMIT, SEARCH_LIMIT_MAX] = [10, 1000];
 
 export type Operation = Schemas["Put"] | Schemas["Delete"] | Schemas["Increment"];
 
@@ -72,6 +77,29 @@ export class WriteBuffer {
       .filter(({ agent_id, key }) => agent_id === agentId && key.startsWith(prefix))
       .filter(({ key }) => !after || compareKeys(key, after, range) > 0)
       .map(uncommitted<T>);
+  }
+
+  /** Return the page of stored hits that a search must fetch, given that deletes may hide some. */
+  storedPage(agentId: string, range: SearchRange = {}): SearchRange {
+    const { prefix = "", limit = SEARCH_LIMIT, offset = 0 } = range;
+    const deletes = this.operations.filter(
+      ({ op, agent_id, key }) => op === "delete" && agent_id === agentId && key.startsWith(prefix),
+    );
+    const needed = offset + limit + deletes.length;
+    const canRefill = deletes.length > 0 && limit > 0 && offset >= 0 && needed <= SEARCH_LIMIT_MAX;
+    return canRefill ? { ...range, offset: 0, limit: needed } : range;
+  }
+
+  /** Return a search's page from the `stored` one: without deleted hits, and with new values. */
+  hits<T>(agentId: string, found: SearchHit<T>[], stored: SearchRange, range: SearchRange = {}) {
+    const current = found.flatMap((hit) => {
+      const operation = this.#operations.get(addressOf(agentId, hit.key))?.[0];
+      if (!operation || operation.op === "increment") return [hit];
+      const own = { ...uncommitted<T>(operation), score: hit.score };
+      return own.exists ? [own as SearchHit<T>] : [];
+    });
+    const start = (range.offset ?? 0) - (stored.offset ?? 0);
+    return current.slice(start, start + (range.limit ?? SEARCH_LIMIT));
   }
 }
 

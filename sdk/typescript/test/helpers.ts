@@ -64,3 +64,16 @@ export function linkIn(page: string, pattern: RegExp): string {
   if (!link) throw new Error(`no link matches ${pattern}`);
   return /href="([^"]*)"/.exec(link)![1]!;
 }
+
+/** Return a barrier that opens once `count` callers have arrived. */
+export function gate(count: number) {
+  let open = () => {};
+  const opened = new Promise<void>((resolve) => {
+    open = resolve;
+  });
+  function arrive(): Promise<void> {
+    if (--count === 0) open();
+    return opened;
+  }
+  return { opened, arrive };
+}

@@ -38,6 +38,7 @@ class AsyncChatStep(BaseStep):
         return await self._commit(self._clients.aio)
 
     async def __aenter__(self) -> Self:
+        self._follow(self._clients.config)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:

@@ -2,7 +2,7 @@ import { generateText, type ModelMessage, stepCountIs, streamText, tool } from "
 import { beforeEach, describe, expect, test, vi } from "vitest";
 import { z } from "zod";
 import { Chat, type ChatTurn, ThreadDeletedError } from "../../src/index.js";
-import { connect } from "../helpers.js";
+import { connect, gate } from "../helpers.js";
 import { held, model, prompts, script } from "./application.js";
 
 const call = (key: string) => ({ tool: "copy", input: { key }, id: key });
@@ -193,6 +193,33 @@ test("parallel tools and later steps build on each other's writes", async () => 
   });
   await turn.finish();
   expect(await client.get("stock", "sold")).toBe(3);
+});
+
+test("a tool that is overtaken after a helper's read gets an error, whatever is read meanwhile", async () => {
+  const client = connect();
+  const chat = new Chat("ben", client);
+  const turn = chat.turn();
+  script.splice(0, Infinity, [call("a"), call("b"), call("c")], "Done");
+  const [bothRead, viewed, written] = [gate(2), gate(1), gate(1)];
+  async function loadCart() {
+    await client.get("sessions", "ben");
+    return (await turn.get<string[]>("carts", "ben")) ?? [];
+  }
+  async function add(item: string, overtaken?: Promise<void>) {
+    const cart = await loadCart();
+    await bothRead.arrive();
+    await overtaken;
+    turn.put("carts", "ben", [...cart, item]);
+    await written.arrive();
+  }
+  const view = () => written.opened.then(loadCart).then(viewed.arrive);
+  const tools = [() => add("tea"), () => add("milk", viewed.opened), view];
+  await stream(turn, () => tools.shift()?.());
+  await turn.finish();
+  expect(JSON.stringify(await chat.messages()).match(/a parallel tool has written/g)).toHaveLength(
+    1,
+  );
+  expect(await client.get("carts", "ben")).toEqual(["tea"]);
 });
 
 test("a tool's result is stored as the model receives it", async () => {

@@ -1,0 +1,123 @@
+"""Keeps the writes of a step from losing an update, of another request or of a parallel tool.
+
+Against other requests, a step has the conditions of a transaction's block. But the node checks them
+against the stored key, and so cannot see that two tools of one step have both built on one value.
+`ParallelTools` refuses the second of those writes.
+"""
+
+import asyncio
+import threading
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from statehouse import ConflictError, StateResult
+from statehouse._bridge import Agent, OutsideReads, Seen, Span, key_address, names_in
+
+
+def _current_tool() -> object:
+    """Return what tells parallel tool calls apart: the current task, or else the thread."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
+
+
+@dataclass
+class _Key:
+    """Who has read and written one key."""
+
+    current: set[object] = field(default_factory=set)
+    """The tools whose last read shows every write of the others."""
+    overtaken: set[object] = field(default_factory=set)
+    writer: object = None
+    """The tool that buffered the last write."""
+    has_rival: bool = False
+    """Whether `writer` did not read the key itself, but several tasks had read the same value."""
+
+    def is_outdated_for(self, tool: object) -> bool:
+        if tool in self.current or tool in self.overtaken:
+            return tool in self.overtaken
+        # Its read may have run in a task of its own, as in `gather` or `wait_for`.
+        return self.has_rival and tool is not self.writer and not self.current
+
+    def overtake_all_but(self, tool: object) -> None:
+        self.overtaken |= self.current - {tool}
+        self.current &= {tool}
+
+
+class ParallelTools:
+    """Knows which tools of a step have read a value that is no longer the step's."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        """Held from looking at the step's writes until that is noted here."""
+        self._keys: dict[bytes, _Key] = {}
+
+    def note_read(self, address: bytes, *, shows_buffer: bool) -> None:
+        """Record a read by the current tool. One through the client shows no buffered write."""
+        tool = _current_tool()
+        with self.lock:
+            key = self._keys.setdefault(address, _Key())
+            if shows_buffer or key.writer is None:
+                key.overtaken.discard(tool)
+                key.current.add(tool)
+            else:
+                key.current.discard(tool)
+                key.overtaken.add(tool)
+
+    def check_overwrite(self, address: bytes) -> None:
+        """Raise ConflictError if the current tool has read the key, but not its last write."""
+        if address in self._keys and self._keys[address].is_outdated_for(_current_tool()):
+            names = names_in(address)
+            raise ConflictError(
+                f"key {names.key!r} of {names.agent_id!r} has a write in this step, as of a"
+                " parallel tool, that your read did not show; this write was not buffered: read"
+                " the key again through the step"
+            )
+
+    def note_write(self, address: bytes) -> None:
+        """Record that the current tool has buffered a write."""
+        tool, key = _current_tool(), self._keys.setdefault(address, _Key())
+        if tool not in key.current and tool is not key.writer:
+            key.has_rival = len(key.current) > 1
+        key.overtake_all_but(tool)
+        key.writer = tool
+
+    def note_commit(self, address: bytes) -> bool:
+        """Record a write through the client. Return False if another tool's would replace it."""
+        tool = _current_tool()
+        with self.lock:
+            key = self._keys.setdefault(address, _Key())
+            key.overtake_all_but(tool)
+            return key.writer in (None, tool)
+
+
+class ClientReads(OutsideReads):
+    """What a step's block reads and commits through the client, which its tools share."""
+
+    def __init__(self, tools: ParallelTools) -> None:
+        super().__init__()
+        self._tools = tools
+
+    def note_records(self, agent: Agent, records: Iterable[StateResult]) -> None:
+        """Record the reads of single keys."""
+        records = list(records)
+        super().note_records(agent, records)
+        self._note_values(agent, (record.key for record in records))
+
+    def note_span(self, agent: Agent, span: Span) -> None:
+        """Record a scan, or a listing of keys, which shows no value."""
+        super().note_span(agent, span)
+        self._note_values(agent, _scanned_keys(span))
+
+    def _note_values(self, agent: Agent, keys: Iterable[str]) -> None:
+        for key in keys:
+            self._tools.note_read(key_address(*agent, key), shows_buffer=False)
+
+    def _note_own_write(self, address: bytes, action: int, written: Seen) -> None:
+        if self._tools.note_commit(address):
+            super()._note_own_write(address, action, written)
+
+
+def _scanned_keys(span: Span) -> Iterator[str]:
+    return (key for key, version in span.versions.items() if version is not None)

@@ -1,0 +1,148 @@
+"""A step loses no update: of a parallel tool, or of another request after a client's read."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from statehouse.integrations.chat import AsyncChat, Chat
+
+from statehouse import AsyncStatehouse, ConflictError, Statehouse
+
+DONE = {"role": "assistant", "content": "Done."}
+
+
+def a_conflict():
+    return pytest.raises(ConflictError, match="carts")
+
+
+async def first_value(records):
+    return (await records)[0].value
+
+
+READS = {
+    "get": lambda _, step: step.get("carts", "ada"),
+    "get in a task": lambda _, step: asyncio.create_task(step.get("carts", "ada")),
+    "search": lambda _, step: first_value(step.search("carts", "bag")),
+    "client.get": lambda client, _: client.get("carts", "ada"),
+    "client.scan_prefix": lambda client, _: first_value(client.scan_prefix("carts", "")),
+}
+reads = pytest.mark.parametrize("read", READS.values(), ids=READS)
+
+
+@pytest.fixture(autouse=True)
+def cart(statehouse):
+    statehouse.put("carts", "ada", ["bag"])
+
+
+@reads
+async def test_the_tool_that_is_overtaken_gets_an_error_and_can_read_again(statehouse, read):
+    both_have_read, overtaken = asyncio.Barrier(2), []
+
+    async def add(item):
+        cart = await read(client, step)
+        await both_have_read.wait()
+        try:
+            step.put("carts", "ada", [*cart, item])
+        except ConflictError:
+            overtaken.append(item)
+            step.put("carts", "ada", [*await step.get("carts", "ada"), item])
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await asyncio.gather(add("tea"), add("milk"))
+        step.append(DONE)
+    assert (len(overtaken), sorted(statehouse.get("carts", "ada"))) == (1, ["bag", "milk", "tea"])
+
+
+def test_of_two_threads_that_have_read_one_value_only_one_writes(statehouse):
+    both_have_read = threading.Barrier(2)
+
+    def add(item):
+        cart = step.get("carts", "ada")
+        both_have_read.wait(60)
+        with suppress(ConflictError):
+            step.put("carts", "ada", [*cart, item])
+            return item
+
+    with Chat("ada", statehouse).step() as step, ThreadPoolExecutor(2) as pool:
+        (added,) = filter(None, pool.map(add, ["tea", "milk"]))
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["bag", added]
+
+
+@reads
+async def test_another_requests_update_fails_the_step(statehouse, read):
+    async with AsyncStatehouse() as client:
+        with a_conflict():
+            async with AsyncChat("ada", client).step() as step:
+                cart = await read(client, step)
+                statehouse.put("carts", "ada", ["theirs"])
+                step.put("carts", "ada", [*cart, "tea"])
+                step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["theirs"]
+
+
+def test_a_blocking_step_follows_its_client_only_in_its_block(statehouse):
+    chat = Chat("ada", statehouse)
+    with Statehouse() as other:
+        with a_conflict(), chat.step() as step:
+            statehouse.get("carts", "ada")
+            other.put("carts", "ada", ["theirs"])
+            step.delete("carts", "ada")
+            step.append(DONE)
+        with chat.step() as step:
+            statehouse.get_many("stats", ["turns", "status", "limit"])
+            other.increment("stats", "turns")
+            other.put("stats", "limit", 5)
+            statehouse.put("stats", "status", "running")
+            step.increment("stats", "turns")
+            step.put("stats", "status", "done")
+            step.put("carts", "ada", [])
+            step.append(DONE)
+    assert [statehouse.get("stats", key) for key in ("turns", "status")] == [2, "done"]
+
+
+def test_a_read_through_the_client_cannot_undo_the_steps_own_write(statehouse):
+    with Chat("ada", statehouse).step() as step:
+        step.put("carts", "ada", [*statehouse.get("carts", "ada"), "tea"])
+        with pytest.raises(ConflictError, match="through the step"):
+            step.put("carts", "ada", [*statehouse.get("carts", "ada"), "milk"])
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["bag", "tea"]
+
+
+@pytest.mark.parametrize("is_put_first", [False, True])
+async def test_another_tools_write_through_the_client_is_not_overwritten(statehouse, is_put_first):
+    async with AsyncStatehouse() as client:
+        with a_conflict():
+            async with AsyncChat("ada", client).step() as step:
+                cart = await client.get("carts", "ada")
+                if is_put_first:
+                    step.put("carts", "ada", [*cart, "tea"])
+                await asyncio.create_task(client.put("carts", "ada", ["theirs"]))
+                if not is_put_first:
+                    step.put("carts", "ada", [*cart, "tea"])
+                step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["theirs"]
+
+
+async def test_tools_that_are_not_overtaken_share_a_key(statehouse):
+    async def add(item):
+        step.put("carts", "ada", [*await step.get("carts", "ada"), item])
+        step.put("carts", "last", item)
+        step.increment("stats", "additions")
+
+    async def empty():
+        step.put("carts", "ada", ["empty"])
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await step.get("carts", "ada")  # As for the prompt.
+        await asyncio.gather(add("tea"), add("milk"))
+        await asyncio.create_task(empty())
+        await asyncio.create_task(add("jam"))
+        cart = await step.get("carts", "ada")
+        step.put("carts", "ada", cart)
+        step.put("carts", "ada", cart[::-1])
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["jam", "empty"]
