@@ -46,7 +46,7 @@ from statehouse.models.ownership import GenericOperation
 from statehouse.models.state import Snapshot, value_to_dict
 
 if TYPE_CHECKING:
-    from statehouse import Transaction
+    from statehouse import Statehouse, Transaction
 
 # Well below the transaction limits, so that a batch with one large value still fits.
 BATCH_KEYS_MAX = 256
@@ -99,7 +99,7 @@ def dump(
     if history:
         with _open_output(target) as file:
             head = client.head(at, agent_id=agent)
-            events = client.replay(agent, end_ts=head.commit_ts, with_proof=True)
+            events = _proven_events(client, agent, head.commit_ts)
             count = history_file.write(
                 file,
                 settings.namespace,
@@ -111,7 +111,7 @@ def dump(
                 settings.require_agent(agent)
         output.note(f"{count} events of {agent} up to commit {head.commit_ts}")
         return
-    selection = Selection(client, agent, client.as_of(at, agent).commit_ts or 0, prefix)
+    selection = Selection.of(client, agent, client.as_of(at, agent).commit_ts or 0, prefix)
     if prefix and not partial_names:
         _check_whole_names(selection)
     with _open_output(target) as file:
@@ -129,6 +129,20 @@ def _check_whole_names(selection: Selection) -> None:
 
     if may_cut(selection.prefix):
         partial_names.check(selection.agent_id, selection.prefix, selection.keys())
+
+
+def _proven_events(client: Statehouse, agent: str, end_ts: int) -> Iterator[ReplayEvent]:
+    """Yield an agent's events with their proofs. Then raise if a value of theirs was erased."""
+    erased_count = 0
+    for event in client.replay(agent, end_ts=end_ts, with_proof=True):
+        erased_count += _count_erased(event)
+        yield event
+    if sum(map(_count_erased, client.replay(agent, end_ts=end_ts, preview_bytes=0))) > erased_count:
+        raise dump_file.overtaken_error(agent)
+
+
+def _count_erased(event: ReplayEvent) -> int:
+    return sum(operation.erased for operation in event.operations)
 
 
 def _warning_of_other_agents(

@@ -16,10 +16,10 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from itertools import islice
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import click
 import msgspec
@@ -90,13 +90,24 @@ class Selection:
     agent_id: str
     commit_ts: int
     prefix: str
+    key_count: int = 0
+    """How many there were before anything else was read."""
+
+    @classmethod
+    def of(cls, client: Statehouse, agent_id: str, commit_ts: int, prefix: str) -> Self:
+        """Select an agent's keys with a prefix, as of a commit."""
+        selection = cls(client, agent_id, commit_ts, prefix)
+        return replace(selection, key_count=selection._count_keys())
 
     def pages(self) -> Iterator[list[tuple[StateResult, timedelta | None]]]:
-        """Yield the records with their TTLs, a few at a time."""
+        """Yield the records with their TTLs, a few at a time. Then raise if one was erased."""
         scan = self.client.tooling.scan_with_ttls(self.agent_id, self.prefix, at=self.commit_ts)
         with closing(scan):
             while page := list(islice(scan, _PAGE_KEYS)):
                 yield page
+        # Only an erasure changes the past. It may also have taken keys that the scan had passed.
+        if self._count_keys() != self.key_count:
+            raise overtaken_error(self.agent_id)
 
     def outline(self) -> Iterator[StateResult]:
         """Yield the records without their values."""
@@ -114,7 +125,27 @@ class Selection:
 
     def keys(self) -> Iterator[str]:
         """Yield the keys."""
-        return (row.key for row in self.outline())
+        after = ""
+        while keys := self.client.list_keys(
+            self.agent_id,
+            prefix=self.prefix,
+            at=self.commit_ts,
+            after=after,
+            limit=_OUTLINE_PAGE_KEYS,
+        ):
+            yield from keys
+            after = keys[-1]
+
+    def _count_keys(self) -> int:
+        return sum(1 for _ in self.keys())
+
+
+def overtaken_error(agent_id: str) -> click.ClickException:
+    """Return the error for a dump that would have values which are erased by now."""
+    return click.ClickException(
+        f"values of {agent_id!r} were erased during the dump, so no file was written. Discard any"
+        " output, and run it again"
+    )
 
 
 def write_json(file: IO[str], selection: Selection) -> int:
@@ -135,6 +166,10 @@ def write_json(file: IO[str], selection: Selection) -> int:
         # The pages are the members of one object, so only the first has a brace.
         file.write(("," if count else "{") + _indented(members)[1:].removesuffix("\n}"))
         members, count = {}, count + len(page)
+    # The earlier values may have been erased on their own. Reading them raises if so.
+    for commit in header.get("commits", ()):
+        keys, at = list(commit["written"]), commit["commit_ts"]
+        list(_read(selection.client, selection.agent_id, keys, at, preview_bytes=0))
     file.write("\n}\n" if count else _indented(members) + "\n")
     return count
 
@@ -230,11 +265,14 @@ def _written_at(client: Statehouse, agent: str, prefixes: list[str], at: int) ->
     return commits
 
 
-def _read(client: Statehouse, agent: str, keys: list[str], at: int) -> Iterator[StateResult]:
+def _read(
+    client: Statehouse, agent: str, keys: list[str], at: int, **options: Any
+) -> Iterator[StateResult]:
     for start in range(0, len(keys), GET_MANY_KEYS_MAX):
-        for row in client.get_many(agent, keys[start : start + GET_MANY_KEYS_MAX], at=at).values():
+        batch = keys[start : start + GET_MANY_KEYS_MAX]
+        for row in client.get_many(agent, batch, at=at, **options).values():
             if not row.exists:
-                raise click.ClickException(f"{row.key!r} was erased during the dump; run it again")
+                raise overtaken_error(agent)
             yield row
 
 

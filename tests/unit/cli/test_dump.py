@@ -4,8 +4,11 @@ import json
 import os
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
+from statehouse._shared.private_files import replacing
 from statehouse._sync.tooling import Tooling
 from statehouse.cli.dump import BATCH_KEYS_MAX
 from statehouse.models import Attached, Ownership
@@ -71,6 +74,67 @@ def test_failed_dump_keeps_the_old_file(ctl, fail, tmp_path):
     result = ctl("dump", "a", "-o", tmp_path / "dump.json")
     assert (result.code, result.err) == (1, "Error: disk error\n")
     assert (tmp_path / "dump.json").read_text() == "old"
+
+
+@pytest.mark.parametrize("options", [(), ("--format", "text"), ("--history",)], ids=str)
+@pytest.mark.parametrize(
+    ("erasure", "code"),
+    [
+        ({"key": "k00"}, 1),
+        ({"key": "k39"}, 1),
+        ({"everything": True, "remove": True}, 1),
+        ({"key": "later"}, 0),
+    ],
+    ids=["written", "to come", "the agent", "another key"],
+)
+def test_a_dump_fails_if_one_of_its_values_is_erased_meanwhile(
+    ctl, client, tmp_path, monkeypatch, options, erasure, code
+):
+    with client.begin_transaction() as tx:
+        for number in range(40):
+            tx.put("a", f"k{number:02}", number)
+        tx.put("a", "earlier", "erased before the dump")
+    at = tx.commit_ts
+    client.erase("a", key="earlier", timeout=0)
+    pending = [erasure]
+
+    @contextmanager
+    def overtaken(path):
+        with replacing(path) as file:
+
+            def write(text):
+                file.write(text)
+                if "k00" in text and pending:
+                    client.put("a", "later", 1)
+                    client.delete("a", "k01")
+                    client.erase("a", **pending.pop(), timeout=0)
+
+            yield SimpleNamespace(write=write, writelines=lambda lines: write("".join(lines)))
+
+    monkeypatch.setattr("statehouse.cli.dump.replacing", overtaken)
+    result = ctl("dump", "a", "--at", at, "-o", tmp_path / "dump", *options)
+    assert (result.code, pending) == (code, []), result.err
+    assert ("erased during the dump" in result.err) == bool(code)
+    assert os.listdir(tmp_path) == ([] if code else ["dump"])
+
+
+def test_a_dump_fails_if_an_earlier_value_that_it_needs_is_erased(ctl, client, monkeypatch):
+    with client.begin_transaction() as tx:
+        tx.own("a", Ownership("log", keys=["*"], history=["chunk"], advice="none"))
+        tx.put("a", "chunk", "private")
+        tx.put("a", "reader", 1)
+    replaced_at = client.put("a", "chunk", "new")
+    scan = Tooling.scan_with_ttls
+
+    def erase_and_scan(*arguments, **options):
+        client.erase("a", key="chunk", before=replaced_at, timeout=0)
+        return scan(*arguments, **options)
+
+    monkeypatch.setattr(Tooling, "scan_with_ttls", erase_and_scan)
+    result = ctl("dump", "a")
+    assert (result.code, "erased during the dump" in result.err) == (1, True)
+    with pytest.raises(json.JSONDecodeError):
+        json.loads(result.out)
 
 
 def test_a_dump_of_many_pages_is_one_indented_document(ctl, client):
