@@ -27,22 +27,39 @@ from statehouse.provenance._repair.period_log import Obstacle
 _KEPT_HEADINGS: Final[dict[Obstacle, str]] = {
     "operator": "left alone, as a repair or an operator changed them:",
     "written": "left alone, as they were written since, and may build on a bad version:",
+    "deleted": "not restored, as they were deleted, and a customer may have asked for that:",
     "erased": "not restored, as their earlier version was erased:",
     "expired": "not restored, as they have expired:",
     "trimmed": "not restored, as retention has trimmed their earlier version:",
 }
+_UNDECIDED: Final = "to bring back what was deleted, pass --undelete; to leave it, --no-undelete"
 _READERS_TRIMMED: Final = "retention has removed part of this history, so readers may be missing"
 
 
 def revert_period(
-    settings: Settings, since: Point, until: Point, folder: str, *, dry_run: bool, yes: bool
+    settings: Settings,
+    since: Point,
+    until: Point,
+    folder: str,
+    *,
+    dry_run: bool,
+    yes: bool,
+    undelete: bool | None,
 ) -> None:
-    """Preview the revert of a period, ask, apply it, and say who read what it undid."""
+    """Preview the revert of a period, ask, apply it, and say who read what it undid.
+
+    `undelete` is None if the operator has not decided about what the period deleted.
+    """
     if not (dry_run or yes or sys.stdin.isatty()):
         raise click.UsageError("pass --yes to revert without a terminal, or --dry-run")
     with output.stage_progress() as report:
-        plan = plan_period_revert(settings.client, since, until, parse_namespace(folder), report)
+        plan = plan_period_revert(
+            settings.client, since, until, parse_namespace(folder), report, undelete=bool(undelete)
+        )
     preview = list(_preview_lines(plan, folder))
+    is_undecided = undelete is None and "deleted" in plan.kept.values()
+    if is_undecided:
+        preview.append(_UNDECIDED)
     if dry_run:
         settings.show({"plan": plan}, "\n".join([*preview, "nothing was written"]))
         return
@@ -50,7 +67,7 @@ def revert_period(
     if plan.changes and not yes:
         click.confirm(f"Change {counted(len(plan.changes), 'memory')}?", abort=True, err=True)
 
-    result = _apply(settings, plan, folder)
+    result = _apply(settings, plan, folder, undelete=undelete)
     lines = [f"changed {counted(len(result.changed), 'memory')}"]
     lines += (one_line(f"left alone, as it has changed: {name}") for name in result.conflicts)
     impact = PeriodImpact([], is_trimmed=False)
@@ -66,7 +83,9 @@ def revert_period(
     elif result.changed:
         listing = suggestions.command("impact", plan.id)
         output.line(f"{_impact_summary(impact)}; to list them: {listing}")
-    if result.conflicts:
+    if is_undecided:
+        output.note(f"Not finished: {_UNDECIDED}")
+    if result.conflicts or is_undecided:
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
@@ -94,7 +113,7 @@ def _preview_lines(plan: PeriodPlan, folder: str) -> Iterator[str]:
     undeleted = sections["bring back what was deleted (a customer may have asked for that):"] = []
     for name, repair in plan.changes.items():
         heading = "delete:" if repair.value is ABSENT else "restore:"
-        section = undeleted if repair.undeletes else sections[heading]
+        section = undeleted if name in plan.undeleted else sections[heading]
         section.append(one_line(f"{name} v{repair.current.version}"))
         section += value_lines(repair.before, repair.value)
     for name, obstacle in plan.kept.items():
@@ -109,7 +128,9 @@ def _preview_lines(plan: PeriodPlan, folder: str) -> Iterator[str]:
         yield "there is nothing to revert"
 
 
-def _apply(settings: Settings, plan: PeriodPlan, folder: str) -> RepairResult:
+def _apply(
+    settings: Settings, plan: PeriodPlan, folder: str, *, undelete: bool | None
+) -> RepairResult:
     reason = settings.reason.strip() or f"revert of commits {plan.since + 1} to {plan.until}"
     try:
         with output.stage_progress() as report:
@@ -119,7 +140,8 @@ def _apply(settings: Settings, plan: PeriodPlan, folder: str) -> RepairResult:
         # With numbers, because an age such as "1h ago" would mean another period by then.
         period = ["--since", str(plan.since), "--until", str(plan.until)]
         scope = ["--folder", folder] if folder else []
-        resume = suggestions.command("memory revert", options=[*period, *scope])
+        decision = {None: [], True: ["--undelete"], False: ["--no-undelete"]}[undelete]
+        resume = suggestions.command("memory revert", options=[*period, *scope, *decision])
         output.note(f"Memories may have been changed. To finish: {resume}")
         output.note(f"To undo it: {_undo_command(plan)}")
         raise

@@ -43,7 +43,8 @@ def now(client):
 @pytest.fixture
 def revert(ctl):
     def revert(since, until, *options):
-        result = ctl("memory", "revert", "--since", since, "--until", until, "-o", "json", *options)
+        period = "--since", since, "--until", until
+        result = ctl("memory", "revert", *period, "--undelete", "-o", "json", *options)
         assert result.code == 0, result.err
         return json.loads(result.out)
 
@@ -68,7 +69,7 @@ GOOD = {"changed": "dog", "deleted": "tea", "rewritten": "later", "repeated": "s
 def test_the_preview_writes_nothing_and_lists_deletions_apart(ctl, client, period):
     arguments = "memory", "revert", "--since", period[0], "--until", period[1]
     head = now(client)
-    preview = ctl(*arguments, "--dry-run")
+    preview = ctl(*arguments, "--undelete", "--dry-run")
     assert "all of the application's writers" in preview.out
     assert [line.split()[0] for line in preview.lines[2:-1] if not line.startswith("    ")] == [
         *("restore:", "m/changed", "delete:", "m/created"),
@@ -77,6 +78,26 @@ def test_the_preview_writes_nothing_and_lists_deletions_apart(ctl, client, perio
     assert "a customer may have asked" in preview.out
     assert "--yes" in ctl(*arguments).err
     assert now(client) == head
+
+
+@pytest.mark.parametrize(
+    ("decision", "code"), [((), 1), (("--no-undelete",), 0), (("--undelete",), 0)], ids=str
+)
+def test_what_was_deleted_comes_back_only_on_request(ctl, store, client, decision, code):
+    write(store, deleted="private", anew="private", changed="good")
+    since = now(client)
+    write(store, deleted=None, anew=None, changed="bad", created="bad")
+    write(store, anew="tea", created=None)
+    write(store, created="bad")
+    period = "--since", since, "--until", now(client)
+    for _ in range(2):
+        result = ctl("memory", "revert", *period, *decision, "--yes")
+        assert (result.code, "pass --undelete" in result.err) == (code, bool(code))
+    if decision == ("--undelete",):
+        assert texts_in(store) == {"deleted": "private", "anew": "private", "changed": "good"}
+    else:
+        assert texts_in(store) == {"anew": "tea", "changed": "good"}
+        assert "may have asked for that:\n  m/anew\n  m/deleted\n" in result.err
 
 
 def test_it_restores_vectors_and_can_be_undone_and_done_again(ctl, revert, store, client, period):
@@ -107,8 +128,10 @@ def test_an_interrupted_revert_finishes_under_one_id(ctl, revert, store, period,
     with monkeypatch.context() as patch:
         patch.setattr(batching, "OPERATIONS_MAX", 1)
         patch.setattr(RepairRun, "_commit_batch", commit_and_stop)
-        stopped = ctl("memory", "revert", "--since", period[0], "--until", period[1], "--yes")
-    assert re.search(f"To finish: statehousectl .*memory revert --since {period[0]}", stopped.err)
+        stopped = ctl(
+            "memory", "revert", "--since", period[0], "--until", period[1], "--undelete", "--yes"
+        )
+    assert re.search(f"To finish: .*memory revert --since {period[0]} .*--undelete", stopped.err)
     assert texts_in(store) not in (BAD, GOOD)
     finished = revert(*period, "--yes")
     assert (texts_in(store), finished["plan"]["kept"]) == (GOOD, {"m/rewritten": "written"})
@@ -125,7 +148,7 @@ def test_it_applies_only_what_it_showed(ctl, store, client, period, monkeypatch)
     monkeypatch.setattr(click, "confirm", meanwhile)
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("statehouse.cli.period_revert.sys", terminal)
-    result = ctl("memory", "revert", "--since", period[0], "--until", period[1])
+    result = ctl("memory", "revert", "--since", period[0], "--until", period[1], "--undelete")
     assert (result.code, result.out.count("left alone, as it has changed")) == (1, 3)
     assert texts_in(store) == BAD | {"created": "a customer's"}
 
@@ -285,10 +308,13 @@ def test_an_operator_is_known_after_an_erasure_of_notes(
     assert texts_in(store) == {"note": "fixed"}
 
 
-def test_a_revert_can_be_undone_after_an_erasure_of_its_notes(ctl, revert, store, client, period):
-    first = revert(*period, "--yes")["result"]
+def test_a_revert_keeps_its_reason_after_an_erasure_and_can_be_undone(
+    ctl, revert, store, client, period
+):
+    first = revert(*period, "--yes", "--reason", "incident 4711")["result"]
     client.erase(AGENT, key=":created", reason="asked")
-    assert list(client.history(AGENT, ":changed"))[-1].metadata.erased
+    note = list(client.history(AGENT, ":changed"))[-1].metadata
+    assert (note.actor, note.reason) == ("statehousectl", "incident 4711")
     assert revert(*period, "--yes")["result"] == first
     ctl("memory", "revert", first["id"], "--reason", "r")
     assert texts_in(store) == {key: BAD[key] for key in BAD if key != "created"}
@@ -367,7 +393,9 @@ def test_beside_a_running_bot_every_memory_equals_a_dictionary(ctl, client, seed
         running = pool.submit(bot)
         try:
             eventually(lambda: since_then)
-            result = ctl("memory", "revert", "--since", since, "--until", until, "--yes")
+            result = ctl(
+                "memory", "revert", "--since", since, "--until", until, "--undelete", "--yes"
+            )
         finally:
             is_done.set()
         running.result()

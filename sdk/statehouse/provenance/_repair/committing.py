@@ -117,7 +117,8 @@ class RepairRun:
                 actor=self.actor,
                 reason=self.reason,
                 run_id=self.id,
-                extra=markers.kept_entries({CORRECTION: "true"}),
+                # The note is the audit record of many customers, so it outlasts the erasure of one.
+                extra=markers.keep("actor", "reason", CORRECTION, extra={CORRECTION: "true"}),
             )
             for write in batch:
                 memories.buffer(tx, write.repair)

@@ -8,6 +8,9 @@ an operator, or its last expiry. For example, if the period has a write, a repai
 the memory gets the repaired value back. The revert of another period is no such edit, so a period
 that turns out to be too short can be reverted again with an earlier start.
 
+Nothing tells a customer's wish from a bug, so a value that the period deleted comes back only on
+request, even if its key was written again.
+
 The revert is committed as a repair, so `revert_repair` undoes it. Its id is derived from the period
 and the folder. A second attempt therefore continues the first one, under the same id.
 """
@@ -68,6 +71,7 @@ class PeriodPlan:
         since: The last commit before the period.
         until: The period's last commit.
         changes: The writes, by the name of their memory.
+        undeleted: Those of `changes` that bring back a value which the period deleted.
         kept: The memories that the period wrote but that stay, by name.
         already_reverted: The memories that an earlier revert has given their old value.
         is_trimmed: Whether retention has removed commits of the period, whose writes are unknown.
@@ -77,6 +81,7 @@ class PeriodPlan:
     since: int
     until: int
     changes: Mapping[str, memories.Repair]
+    undeleted: frozenset[str]
     kept: Mapping[str, Obstacle]
     already_reverted: tuple[str, ...]
     is_trimmed: bool
@@ -110,8 +115,12 @@ async def plan_period_revert(
     until: At,
     folder: Namespace = (),
     progress: StageProgress = ignore_progress,
+    *,
+    undelete: bool = False,
 ) -> PeriodPlan:
     """Preview the revert of a period, in a folder of the memories or in all. Nothing is written.
+
+    Only with `undelete` does it bring back what the period deleted.
 
     Raises:
         InvalidRequestError: The period ends before it begins, or a label has no folder.
@@ -131,13 +140,20 @@ async def plan_period_revert(
 
     changes: dict[str, memories.Repair] = {}
     kept: dict[str, Obstacle] = {}
+    undeleted = set()
     already_reverted = []
     planned = 0
     for group in _groups(log.memories):
         for written, outcome in await _plan_group(client, group, read_at):
             name = layout.memory_name(written.agent_id, written.key)
-            if isinstance(outcome, memories.Repair):
+            restores = isinstance(outcome, memories.Repair) and outcome.value is not ABSENT
+            undeletes = restores and written.has_deletion
+            if undeletes and not undelete:
+                kept[name] = "deleted"
+            elif isinstance(outcome, memories.Repair):
                 changes[name] = outcome
+                if undeletes:
+                    undeleted.add(name)
             elif outcome == "reverted":
                 already_reverted.append(name)
             elif outcome != "unchanged":
@@ -149,6 +165,7 @@ async def plan_period_revert(
         since=start,
         until=end,
         changes=dict(sorted(changes.items())),
+        undeleted=frozenset(undeleted),
         kept=dict(sorted(kept.items())),
         already_reverted=tuple(sorted(already_reverted)),
         is_trimmed=log.is_trimmed,

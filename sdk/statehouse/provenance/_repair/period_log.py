@@ -25,7 +25,7 @@ PERIOD_ID: Final = re.compile(
     rf"{ID_PREFIX}(?P<since>\d{{1,19}})-(?P<until>\d{{1,19}})-[0-9a-f]{{8}}"
 )
 
-Obstacle = Literal["operator", "written", "erased", "expired", "trimmed"]
+Obstacle = Literal["operator", "written", "erased", "expired", "trimmed", "deleted"]
 """Why a memory stays as it is."""
 
 
