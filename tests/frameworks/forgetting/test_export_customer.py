@@ -3,13 +3,13 @@
 import json
 import os
 import stat
-from typing import Annotated
 from uuid import uuid4
 
 import pytest
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import HumanMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
+from pydantic import SecretStr
 from statehouse.cli.main import run
 from statehouse.conversations import tag_thread
 from statehouse.forgetting import ExportIncompleteError, export_customer
@@ -253,11 +253,13 @@ def test_recorded_requests_are_never_copied(client, file):
 
 def test_what_cannot_be_decoded_is_listed_until_it_is_accepted(client, file):
     class State(MessagesState):
-        scan: Annotated[bytes, "binary"]
+        pin: SecretStr
 
     builder = StateGraph(State).add_node("bot", lambda _: None).add_edge(START, "bot")
     config = {"configurable": {"thread_id": "t", "user_id": "u217"}}
-    builder.compile(StatehouseSaver(client)).invoke({"messages": ["own"], "scan": b"\xff"}, config)
+    builder.compile(StatehouseSaver(client)).invoke(
+        {"messages": ["own"], "pin": SecretStr("1")}, config
+    )
     with client.begin_transaction() as tx:
         tx.write("unknown", "log", "unread")
         tag_thread(tx, "unknown", "other-framework", **ADA)

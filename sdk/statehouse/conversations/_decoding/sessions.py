@@ -15,6 +15,7 @@ from statehouse._values.layouts import check_layout
 from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations._decoding.decoders import Decoder
 from statehouse.conversations._decoding.source import Rows, Source
+from statehouse.conversations._formats import originals
 from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
     as_dict,
@@ -98,6 +99,10 @@ class SessionDecoder(Decoder):
     def path_of(self, key: str) -> str | None:
         """Return the conversation of an item's key, or None for any other key."""
         return "" if key.startswith(self.items_prefix("")) else None
+
+    def original(self, key: str, item: dict[str, Any]) -> Any:
+        """Return an item for a customer's copy: without credentials and other users' data."""
+        return self.redacted(key, item)
 
     async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
         """Return the conversation to which the commit at `source` added an item, if known."""
@@ -330,6 +335,8 @@ class SessionDecoder(Decoder):
         messages = []
         for message in step.messages:
             messages.append(replace(message, commit_ts=entry.row.commit_ts, step_id=step.id))
+        if messages and isinstance(entry.item, dict) and originals.are_kept():
+            messages[0] = originals.with_original(messages[0], self.original(step.id, entry.item))
         return replace(step, messages=tuple(messages))
 
 

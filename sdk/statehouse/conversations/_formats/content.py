@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from statehouse.conversations._formats import originals
 from statehouse.conversations._formats.images import MARKER, image_url, images_of
 from statehouse.conversations.model import Message, Placeholder, Role, TokenUsage, ToolCall
 
@@ -56,6 +57,8 @@ def plain(value: Any, convert: Callable[[Any], Any] | None = None, depth: int = 
             return [plain(item, convert, depth + 1) for item in value]
         case dict():
             return {str(key): plain(item, convert, depth + 1) for key, item in value.items()}
+        case bytes() if originals.are_kept():
+            return originals.encoded(value)
         case bytes():
             return Placeholder.of("unsupported", f"{len(value)} bytes")
     if convert is None:

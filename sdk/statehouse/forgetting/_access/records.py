@@ -1,7 +1,8 @@
 """Reads the items of a customer's copy, and turns them into the lines of its file.
 
 Threads are read through their framework's decoder, one at a time, so that the copy has what the
-customer saw and none of the framework's own records, such as recorded model requests.
+customer saw and none of the framework's own records, such as recorded model requests. A decoder
+drops what it cannot display, so each message also comes in the form in which it is stored.
 """
 
 import json
@@ -11,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from hashlib import sha256
 from typing import IO, Any, Final
 
 from statehouse import AsyncStatehouse
@@ -19,6 +21,7 @@ from statehouse._values.names import RESERVED
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, framework_in
+from statehouse.conversations._formats import originals
 from statehouse.conversations._threads.deleted import find_deletion
 from statehouse.conversations._threads.generations import commits_by_generation, ends_generation
 from statehouse.conversations._threads.overview import labels_of
@@ -50,6 +53,8 @@ class Copy:
         self._at = at
         self._omitted = tuple(f"{name}/" for name in omitted)
         self._written: set[Address] = set()
+        self._originals: set[bytes] = set()
+        """The digests of the stored messages that were written for the current thread."""
         self.undecoded: set[str] = set()
 
     async def add(self, item: Item) -> None:
@@ -75,7 +80,8 @@ class Copy:
                 deleted_at = deletion.commit_ts if deletion else commits[-1].commit_ts
                 source, is_deleted = replace(source, commit_ts=deleted_at - 1), True
             # What retention has trimmed is no longer held, and the report says so.
-            with suppress(TrimmedError):
+            with suppress(TrimmedError), originals.keeping():
+                self._originals.clear()
                 await self._add_generation(source, commits, is_deleted=is_deleted)
 
     async def _add_generation(
@@ -92,6 +98,9 @@ class Copy:
             return
         paths = await decoder.paths(source)
         await self._add_conversations(source, decoder, paths, is_deleted=is_deleted)
+        if initial_state := _known(await decoder.initial_state(source)):
+            time = commits[0].committed_at if commits else None
+            await self._write("step", agent_id, path="", time=time, updates=initial_state)
         step_count = await self._add_steps(source, decoder, commits)
         if not (paths or step_count) and any(decoder.owns(agent_id, key) for key in keys):
             self.undecoded.add(agent_id)
@@ -109,7 +118,7 @@ class Copy:
                 is_deleted=is_deleted,
                 metadata=labels.metadata,
                 tags=labels.tags,
-                messages=[_message(message) for message in conversation.messages],
+                messages=[self._message(message) for message in conversation.messages],
                 state=_own_state(decoder, conversation.state),
             )
 
@@ -126,13 +135,45 @@ class Copy:
             for commit_ts, steps in sorted((await decoder.steps(source, keys)).items()):
                 for step in steps:
                     identity = step.path, step.id, step.commit_ts
-                    if identity not in written and (changes := _changes(decoder, step)):
+                    if identity not in written and (changes := self._changes(decoder, step)):
                         written.add(identity)
                         time = step.ended_at or times.get(commit_ts)
                         await self._write(
                             "step", source.agent_id, path=step.path, time=time, **changes
                         )
         return len(written)
+
+    def _changes(self, decoder: Decoder, step: Step) -> dict[str, Any]:
+        """Return those parts of a step that have content."""
+        parts = {
+            "messages": [self._message(message) for message in step.messages],
+            "removed": [self._message(message) for message in step.removed],
+            "updates": _own_state(decoder, step.updates),
+            "interrupts": [interrupt.value for interrupt in step.interrupts],
+            "answers": step.answers,
+            "error": step.error,
+        }
+        return {name: part for name, part in parts.items() if part}
+
+    def _message(self, message: Message) -> dict[str, Any]:
+        optional = {name: getattr(message, name) for name in _MESSAGE_FIELDS}
+        optional["tool_calls"] = [call.to_dict() for call in message.tool_calls]
+        optional["blocks"] = [block.to_dict() for block in message.blocks]
+        optional["stored"] = self._new_original(message)
+        present = {name: value for name, value in optional.items() if value}
+        return {"role": message.role, "text": message.text} | present
+
+    def _new_original(self, message: Message) -> Any:
+        """Return a message's stored form, unless the thread's earlier lines or its text have it."""
+        if not isinstance(message, originals.MessageWithOriginal):
+            return None
+        if message.stored in (message.text, {"role": message.role, "content": message.text}):
+            return None
+        digest = sha256(json.dumps(message.stored).encode()).digest()
+        if digest in self._originals:
+            return None
+        self._originals.add(digest)
+        return message.stored
 
     # -- Memories and other keys
 
@@ -184,6 +225,8 @@ class Copy:
                 return {str(key): self._plain(item, name) for key, item in value.items()}
             case list() | tuple():
                 return [self._plain(item, name) for item in value]
+            case bytes():
+                return originals.encoded(value)
             case datetime():
                 return value.isoformat()
             case float() if not math.isfinite(value):
@@ -208,29 +251,13 @@ def _is_applications(agent_id: str, key: str, frameworks: list[str]) -> bool:
     return not any(is_framework_key(agent_id, key, name) for name in frameworks)
 
 
+def _known(initial_state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an initial state, unless it is only a guess because retention has trimmed it."""
+    return {} if isinstance(initial_state.get(""), Placeholder) else initial_state
+
+
 def _own_state(decoder: Decoder, state: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a thread's state, except what an ADK session shares with all users of its app."""
     if decoder.framework != "google-adk":
         return state
     return {name: value for name, value in state.items() if not name.startswith("app:")}
-
-
-def _changes(decoder: Decoder, step: Step) -> dict[str, Any]:
-    """Return those parts of a step that have content."""
-    parts = {
-        "messages": [_message(message) for message in step.messages],
-        "removed": [_message(message) for message in step.removed],
-        "updates": _own_state(decoder, step.updates),
-        "interrupts": [interrupt.value for interrupt in step.interrupts],
-        "answers": step.answers,
-        "error": step.error,
-    }
-    return {name: part for name, part in parts.items() if part}
-
-
-def _message(message: Message) -> dict[str, Any]:
-    optional = {name: getattr(message, name) for name in _MESSAGE_FIELDS}
-    optional["tool_calls"] = [call.to_dict() for call in message.tool_calls]
-    optional["blocks"] = [block.to_dict() for block in message.blocks]
-    present = {name: value for name, value in optional.items() if value}
-    return {"role": message.role, "text": message.text} | present

@@ -65,6 +65,13 @@ class GoogleAdkDecoder(SessionDecoder):
     def redacted(self, key: str, value: Any) -> Any:
         return with_redacted_field(value, "custom_metadata") if key.startswith("event/") else value
 
+    def original(self, key: str, item: dict[str, Any]) -> Any:
+        """The state may be that of all users, and a tool's request to log in has its secrets."""
+        actions = as_dict(item.get("actions"))
+        own = {name: part for name, part in actions.items() if name != "state_delta"}
+        actions = with_redacted_field(own, "requested_auth_configs")
+        return self.redacted(key, item | {"actions": actions})
+
     async def thread_id(self, source: Source) -> str:
         return await last_name(source)
 

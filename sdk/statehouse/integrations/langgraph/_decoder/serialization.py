@@ -12,6 +12,7 @@ from uuid import UUID
 
 import msgspec
 
+from statehouse.conversations._formats import originals
 from statehouse.conversations._formats.billing import langchain_usage
 from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
@@ -187,6 +188,11 @@ def _header(data: bytes, offset: int) -> tuple[int, int]:
 
 def message_of(value: Any) -> Message:
     """Convert a LangChain message, or any of the shorthands that `add_messages` accepts."""
+    message = _decoded_message(value)
+    return originals.with_original(message, value) if originals.are_kept() else message
+
+
+def _decoded_message(value: Any) -> Message:
     match value:
         case Placeholder():
             return unreadable(value)
