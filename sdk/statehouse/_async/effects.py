@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
+from statehouse_proto.v2.state_pb2 import ListAgentsRequest
 
 from statehouse import limits
 from statehouse._async.group import AsyncGroup
@@ -42,6 +43,7 @@ from statehouse.errors import (
     InvalidRequestError,
     LeaseHeldError,
     LeaseLostError,
+    PermissionDeniedError,
     StatehouseError,
     TypeMismatchError,
 )
@@ -89,24 +91,84 @@ _ARGUMENTS_ADVICE: Final = {
 class AsyncEffects(AsyncGroup):
     """The effects whose outcome is unknown, available as `AsyncStatehouse.effects`."""
 
-    async def list_unknown(self, agent_id: str, run_id: str | None = None) -> list[Effect]:
+    async def list_unknown(
+        self, agent_id: str | None = None, run_id: str | None = None, *, prefix: str | None = None
+    ) -> list[Effect]:
         """List the effects that began, have no outcome, and are not being attempted now.
 
-        This replays the commits of those effects. If there are hundreds, or retention has trimmed
-        the agent, the node scans its whole history for them. Erased effects are not listed.
+        This replays the commits of all effects of the agent, or else of the namespace, and the node
+        may scan that whole history for them. Erased effects are not listed.
 
         Args:
-            agent_id: The agent that stores the records.
+            agent_id: The agent that stores the records. Without it, all agents, also removed ones;
+                that needs permission to read the namespace, and omits what a fork only inherits.
             run_id: Only effects of this run.
+            prefix: Instead of `agent_id`: only the agents whose ids begin with this.
 
         Returns:
-            The effects, to be passed to `effects.resolve`.
+            The effects by agent and record key, to be passed to `effects.resolve`.
 
         Raises:
+            InvalidRequestError: `agent_id` is only a prefix of agents, or comes with `prefix`.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         self._scope.check_unpinned()
-        return await EffectStore(self._session, self._scope, agent_id).list_unknown(run_id)
+        prefix = requests.checked_name("" if prefix is None else prefix, "prefix", empty=True)
+        if agent_id is not None:
+            requests.checked_name(agent_id, "agent_id")
+            if prefix:
+                raise InvalidRequestError("pass either an agent or a prefix of agents, not both")
+        states = await self._last_states(agent_id, prefix, run_id)
+        if agent_id is not None and not states:
+            await self._refuse_prefix(agent_id)
+        held = await AsyncLeases(self._session, self._scope.with_options(stale=False)).list(
+            agent_id
+        )
+        begun = {record for record, state in states.items() if state == BEGUN}
+        effects = []
+        for owner, key in sorted(begun - {(lease.agent_id, lease.name) for lease in held}):
+            store = EffectStore(self._session, self._scope, owner)
+            effect, _ = await store.find(Effect.from_record_key(key))
+            if effect is not None and effect.state == BEGUN:
+                effects.append(effect)
+        return effects
+
+    async def _last_states(
+        self, agent_id: str | None, agent_prefix: str, run_id: str | None
+    ) -> dict[tuple[str, str], str]:
+        """Return the state by agent and key. It is BEGUN if the last write was not an attempt's.
+
+        The current records would not do: a rollback or a removal hides an effect, and undoes none.
+        """
+        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
+        namespace = self._scope.namespace
+        request = requests.replay(namespace, agent_id or "", prefix=prefix, preview_bytes=0)
+        states = {}
+        async for event in self._session.iterate(replay.events, request):
+            for operation in event.operations:
+                owner = agent_id or operation.agent_id
+                is_record = operation.system_change is None and Effect.is_record_key(operation.key)
+                if is_record and owner.startswith(agent_prefix):
+                    states[owner, operation.key] = event.metadata.extra.get(STATE_METADATA, BEGUN)
+        return states
+
+    async def _refuse_prefix(self, agent_id: str) -> None:
+        """Refuse an id such as `claim/`, for which an empty list would look like good news."""
+
+        async def first_agents(*, removed: bool) -> list[str]:
+            page = requests.page(agent_id, 1, "", False)
+            request = ListAgentsRequest(
+                namespace=self._scope.namespace, prefix=agent_id, page=page, removed=removed
+            )
+            return await self._session.run(reads.items, request, "agents")
+
+        with suppress(PermissionDeniedError):  # The caller may read only this one agent.
+            found = await first_agents(removed=False)
+            if found and found != [agent_id] and await first_agents(removed=True) != [agent_id]:
+                raise InvalidRequestError(
+                    f"there is no agent {agent_id!r}, but there is {found[0]!r}; for all agents"
+                    f" that begin so, pass prefix={agent_id!r} (in statehousectl, --prefix)"
+                )
 
     async def resolve(
         self,
@@ -290,7 +352,10 @@ class EffectStore:
             recorded.has_ended or (is_superseded and recorded.state != LOST)
         ):
             raise _taken_over_error(recorded)
-        final_record = replace(effect, state=FAILED if error else DONE, result=result, error=error)
+        state = FAILED if error else DONE
+        final_record = replace(
+            effect, state=state, result=result, error=error, agent_id=self._agent_id
+        )
         attempts = [recorded.commit_ts] if recorded is not None and recorded.state != LOST else []
         return await self._commit(self._transaction(final_record, read_at, attempts), final_record)
 
@@ -305,23 +370,6 @@ class EffectStore:
                 "the agent that it was listed or run in"
             )
 
-    async def list_unknown(self, run_id: str | None) -> list[Effect]:
-        """Return the effects that began, have no outcome, and whose lease is not held."""
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
-        request = requests.replay(self._namespace, self._agent_id, prefix=prefix, preview_bytes=0)
-        states: dict[str, str] = {}
-        async for event in self._session.iterate(replay.events, request):
-            keys = [
-                operation.key for operation in event.operations if operation.system_change is None
-            ]
-            effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
-            states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        held = await AsyncLeases(self._session, self._scope).list(self._agent_id)
-        leased_keys = {lease.name for lease in held}
-        candidates = [key for key in sorted(states.keys() - leased_keys) if states[key] == BEGUN]
-        effects = [(await self.find(Effect.from_record_key(key)))[0] for key in candidates]
-        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
-
     async def find(self, effect: Effect) -> tuple[Effect | None, int]:
         """Return the effect's record, or None if it never began, and the commit_ts of the read."""
         record = await self._read(effect)
@@ -334,7 +382,7 @@ class EffectStore:
     async def _reconstruct(self, effect: Effect, record: StateResult) -> Effect | None:
         if not record.commit_ts:
             return None
-        if record.exists and (recorded := Effect.of(record)).state == DONE:
+        if record.exists and (recorded := Effect.of(record, self._agent_id)).state == DONE:
             # Trust only this agent's own success. A record merged from a fork may hide its outcome.
             own_effect = effect.in_agent(self._namespace, self._agent_id)
             if recorded.idempotency_key == own_effect.idempotency_key and not recorded.error:
@@ -366,7 +414,8 @@ class EffectStore:
                     if version.metadata.extra.get(STATE_METADATA) == WITHDRAWN:
                         break  # The start before it had no action, and no earlier attempt.
                     continue
-                recorded, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
+                recorded = Effect.of(version, self._agent_id)
+                is_attempt = STATE_METADATA in version.metadata.extra
                 if is_attempt and recorded.state == DONE:
                     return recorded
                 best_record = _more_definite(recorded, best_record)

@@ -35,8 +35,8 @@ def parse_string(argument: str) -> str:
         raise _not_utf8() from None
 
 
-def parse_json(argument: str) -> Any:
-    """Parse a VALUE, which "-" reads from standard input."""
+def parse_json(argument: str, option: str = "") -> Any:
+    """Parse a VALUE, or the value of an option. "-" reads it from standard input."""
     try:
         if argument == "-":
             argument = text_files.decode(read_bytes("-", _JSON_BYTES_MAX), "standard input")
@@ -46,8 +46,9 @@ def parse_json(argument: str) -> Any:
     except InexactNumberError as error:
         raise click.UsageError(f"{error}. Nothing was written") from None
     except (ValueError, RecursionError) as error:
+        other_way = "" if option else ", or use --string to store it as text"
         raise click.UsageError(
-            f"VALUE is not JSON ({error}); quote it as JSON, or use --string to store it as text"
+            f"{option or 'VALUE'} is not JSON ({error}); quote it as JSON{other_way}"
         ) from None
 
 

@@ -45,6 +45,7 @@ class Effect(Model):
             why the result could not be stored.
         commit_ts: The commit that recorded this state.
         idempotency_key: The key passed to the action.
+        agent_id: The agent that stores the record.
     """
 
     run_id: str
@@ -56,6 +57,7 @@ class Effect(Model):
     error: str = ""
     commit_ts: int = 0
     idempotency_key: str = ""
+    agent_id: str = ""
 
     @property
     def has_ended(self) -> bool:
@@ -69,12 +71,13 @@ class Effect(Model):
         return "effects/" + "/".join(quote(name, safe=" :@+,=") for name in names)
 
     def in_agent(self, namespace: str, agent_id: str) -> Effect:
-        """Return the effect with its idempotency key.
+        """Return the effect with its agent and its idempotency key.
 
         The key is derived from names alone, so it survives the loss of the record.
         """
         names = json.dumps([namespace, agent_id, self.run_id, self.name, self.key])
-        return replace(self, idempotency_key=sha256(names.encode()).hexdigest()[:32])
+        key = sha256(names.encode()).hexdigest()[:32]
+        return replace(self, agent_id=agent_id, idempotency_key=key)
 
     def to_record(self) -> dict[str, Any]:
         """Return the value that is stored under `record_key`."""
@@ -101,9 +104,10 @@ class Effect(Model):
         return cls(run_id, name, "".join(key), None)
 
     @classmethod
-    def of(cls, record: StateResult | KeyVersion) -> Effect:
+    def of(cls, record: StateResult | KeyVersion, agent_id: str = "") -> Effect:
         """Decode a stored record."""
-        return replace(cls.from_record_key(record.key), **record.value, commit_ts=record.commit_ts)
+        effect = cls.from_record_key(record.key)
+        return replace(effect, **record.value, commit_ts=record.commit_ts, agent_id=agent_id)
 
     def __str__(self) -> str:
         key_suffix = f" {self.key!r}" if self.key else ""
