@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from statehouse.cli.main import run as statehousectl
 from statehouse.conversations import tag_thread
-from statehouse.errors import TrimmedError
+from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse_cluster.interfaces import Member, MemberStatus
 from statehouse_server.node import clock, clock_jumps, retention
 
@@ -295,6 +295,29 @@ def test_two_clocks_outvote_the_leaders(on_site, ahead_s):
         assert await site.client.get("bot", "answer", at=just_now) == "third"
         before = written_at - timedelta(seconds=1)
         assert await site.client.get("bot", "answer", at=before) == "second"
+
+    on_site(scenario)
+
+
+def test_after_a_wrong_date_ttls_end_and_a_read_at_the_present_time_is_refused(on_site):
+    async def scenario(site):
+        client, before = site.client, site.now
+        await site.wait(1)
+        await JUMP(site)
+        await client.put("codes", "at the wrong date", 1, ttl=MINUTE)
+        await CORRECTION(site)
+        await client.put("codes", "later", 1, ttl=MINUTE)
+        await client.put("bot", "answer", "third")
+        for time in (site.now - timedelta(microseconds=1), site.now + timedelta(days=99)):
+            with pytest.raises(PointOutOfRangeError, match="the last commit is dated 100 days"):
+                await client.get("bot", "answer", at=time)
+        assert await client.get("bot", "answer", at=before) == "second"
+        dated = (await client.head()).committed_at
+        assert await client.get("bot", "answer", at=dated) == "third"
+        while await client.list_keys("codes"):
+            await site.wait(MINUTE)
+            await asyncio.sleep(0.1)
+        assert site.elapsed_s < DAY
 
     on_site(scenario)
 

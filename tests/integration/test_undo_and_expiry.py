@@ -93,18 +93,20 @@ def test_a_merge_of_an_earlier_point_and_its_dry_run_leave_out_what_has_expired(
     assert client.tooling.get_ttls(agent_id, ["code", "session"]) == {"session": HOUR}
 
 
-def test_a_fork_is_a_snapshot_but_what_is_restored_in_it_expires(client, agent_id):
+def test_a_fork_inherits_ttls_and_an_undo_in_it_revives_no_expired_value(client, agent_id):
     fork = f"{agent_id}-fork"
     client.put(agent_id, "session", "open", ttl=HOUR)
     point = client.put(agent_id, "code", "493817", ttl=1)
     client.fork(agent_id, fork, at=point)
-    let_a_ttl_pass(client, agent_id)
-    assert client.get(fork, "code") == "493817"
+    assert client.tooling.get_ttls(fork, ["session"]) == {"session": HOUR}
     client.tooling.attach(fork, [(client.get_state(fork, "session"), b"vector")])
+    eventually(lambda: client.get(fork, "code") is None)
+    assert client.get(fork, "code", at=point) == "493817"
     with client.begin_transaction() as tx:
         tx.put(fork, "session", "a mistake")
         tx.put(fork, "code", "a mistake")
     client.revert(fork, tx.commit_ts)
+    client.rollback(fork, point)
     assert client.list_keys(fork) == ["session"]
     assert client.tooling.get_ttls(fork, ["session"]) == {"session": HOUR}
 

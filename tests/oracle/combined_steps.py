@@ -171,6 +171,11 @@ class Steps:
                 tuple(op.version for op in event.operations),
                 committed.versions,
             )
+            self.model.expiries |= {
+                (op.agent_id, op.key, event.commit_ts)
+                for op in event.operations
+                if op.action == "expire"
+            }
             adopted += operations
         return adopted
 
@@ -547,15 +552,15 @@ class Steps:
             or bool(model.version_with_ttl(source, key, model.commit_ts))
             != bool(model.version_with_ttl(target, key, model.commit_ts))
         }
-        check("merged keys that do not differ", decisions.keys() - different - reattached, set())
+        # The target's inherited ttl is no change of its own, so the source's delete still counts.
+        expired = {key for key in decisions if True in model.ended_by_inherited_ttl(target, key)}
+        unexpected = decisions.keys() - different - reattached - expired
+        check("merged keys that do not differ", unexpected, set())
         for key in sorted(different):
             values = theirs.get(key), ours.get(key)
             base_agent, base_ts = model.merge_base(source, key)
             base = model.state(base_agent, key, base_ts).get(key)
-            if values[0] == base:
-                allowed = {"target"}
-            else:
-                allowed = {"source" if values[1] == base else "conflict"}
+            allowed = self._allowed_decisions((source, target), key, values, base)
             if model.is_erased(source, key) or model.is_erased(base_agent, key, base_ts):
                 # An erased value reads as absent in a base, and must not delete or replace another.
                 allowed |= {"conflict"} | ({"target"} if values[0] is None else set())
@@ -563,6 +568,21 @@ class Steps:
             sides = f"source {values[0]}, target {values[1]}, base {base}"
             require(decision in allowed, f"merge of {key!r}: {decision}, not {allowed}; {sides}")
             self.counts[f"merged key: {decision}"] += 1
+
+    def _allowed_decisions(self, agents, key, values, base):
+        """The expiry of a ttl that a fork has inherited is no change of that fork's."""
+        endings = [self.model.ended_by_inherited_ttl(agent, key) for agent in agents]
+        self.counts["merged key that expired in the fork"] += endings[0] == {True}
+        theirs, ours = [
+            {has_ended or value == base for has_ended in ending}
+            for value, ending in zip(values, endings, strict=True)
+        ]
+        allowed = {"target"} if True in theirs else set()
+        if False in theirs:
+            allowed |= {"source" if is_unchanged else "conflict" for is_unchanged in ours}
+        if True in theirs and True in endings[1]:
+            allowed.add("source")  # It may have changed only the attachment or the ttl.
+        return allowed
 
     # -- Erasure
 

@@ -31,6 +31,8 @@ class SdkModel(Model):
     def __init__(self):
         super().__init__()
         self.with_ttl = set()  # (agent, key, commit_ts) of the writes that had a ttl
+        self.expiries = set()  # (agent, key, commit_ts) of the deletes that a ttl made
+        self.increments = set()  # the identities of the versions that increments made
         self.written = {}  # identity -> the value, even if it was erased since
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
@@ -71,6 +73,8 @@ class SdkModel(Model):
             result = results.get(position)
             if not (result and result.skipped):
                 name = operation.agent_id, (result and result.key) or operation.key
+                if operation.action == Action.ADD:
+                    self.increments.add((*name, self.commit_ts, committed.versions[position]))
                 if operation.ttl_us or (operation.action == Action.ADD and name in expiring):
                     expiring.add(name)
                     self.with_ttl.add((*name, self.commit_ts))
@@ -170,11 +174,10 @@ class SdkModel(Model):
             if record and record.kind
         ]
 
-    def has_ttl(self, agent, key, at=None):
-        """Whether the agent itself wrote this value with a ttl. Forks inherit none."""
-        record = self.record(agent, key, at)
-        is_own = record and record.commit_ts >= self.generation(agent, at).first_commit_ts
-        return bool(is_own and record.kind and (agent, key, record.commit_ts) in self.with_ttl)
+    def has_ttl(self, agent, key):
+        """Whether a value has a ttl, which it may have inherited."""
+        record = self.record(agent, key)
+        return bool(record and record.kind and self.version_with_ttl(agent, key, self.commit_ts))
 
     def version_with_ttl(self, agent, key, at):
         """The version that gave this value a ttl, in the agent or an ancestor; None without."""
@@ -187,15 +190,34 @@ class SdkModel(Model):
         return None
 
     def has_expired(self, agent, key, at):
-        """Whether this value had a ttl, and its writer lost it before today."""
+        """Whether this value had a ttl, and the agent lost it before today."""
         written = key in self.state(agent, key, at) and self.version_with_ttl(agent, key, at)
-        return bool(written) and any(
-            version.name[:2] == written.name[:2]
-            and version.name[2] in (key, system_records.REMOVED)
-            and not version.is_attach
-            and written.commit_ts < version.commit_ts <= self.aged_through
+        if not written:
+            return False
+        generation = self.generation(agent, at)
+        ends = [v.commit_ts for v in generation.versions if v.name[2] == key and not v.is_attach]
+        ends += [
+            version.commit_ts
             for version in self.versions
-        )
+            if version.name[1:] == (agent, system_records.REMOVED)
+            and version.commit_ts > generation.after
+        ]
+        return any(written.commit_ts < end <= self.aged_through for end in ends)
+
+    def ended_by_inherited_ttl(self, agent, key):
+        """The possible answers to whether a fork lost a key only by the ttl that it inherited."""
+        generation = self.generation(agent)
+        versions = [version for version in generation.versions if version.name[2] == key]
+        own = [version for version in versions if version.commit_ts >= generation.first_commit_ts]
+        inherited = versions[: len(versions) - len(own)]
+        if not (inherited and own and (agent, key, own[-1].commit_ts) in self.expiries):
+            return {False}
+        if (inherited[-1].name[1], key, inherited[-1].commit_ts) not in self.with_ttl:
+            return {False}
+        writes = [v for v in own[:-1] if not v.is_attach and identity(v) not in self.increments]
+        if any(identity(version) not in self.trimmable for version in writes):
+            return {False}
+        return {True, False} if writes else {True}
 
     def restorable(self, agent, prefix, at):
         """The state at a point, without the values that have expired since."""

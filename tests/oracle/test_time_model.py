@@ -2,6 +2,7 @@
 
 Each history mixes writes with a TTL, touches, attaches, forks, leases that are acquired, renewed,
 transferred and released, and expirations that are due, early, duplicated or from an earlier leader.
+The clock steps back and forth, so that the log's time is sometimes ahead of it.
 """
 
 from typing import NamedTuple
@@ -32,6 +33,7 @@ from tests.oracle.writing import (
 
 SECOND_US = 1_000_000
 TTL_US = 5 * SECOND_US
+TOLERANCE_US = 5 * SECOND_US
 AGENTS = ("a", "b")
 KEYS = ("k", "inbox/k")
 
@@ -53,7 +55,10 @@ steps = st.one_of(
     st.tuples(st.just("remove"), agents, st.booleans()),
 )
 histories = st.lists(
-    st.tuples(st.lists(steps, max_size=6), st.sampled_from([0, SECOND_US, TTL_US, -TTL_US])),
+    st.tuples(
+        st.lists(steps, max_size=6),
+        st.sampled_from([0, SECOND_US, TTL_US, -TTL_US, 4 * TTL_US, -4 * TTL_US]),
+    ),
     max_size=8,
 )
 
@@ -63,7 +68,12 @@ class Value(NamedTuple):
     due_us: int | None
     ttl_us: int = 0
     checked_us: int | None = None
-    """When the leader next looks at it. After a touch, that is before it is due."""
+    """When the leader next looks at it; None if a fork has yet to start its timer."""
+    ahead_us: int = 0
+    """The log's time when it started, if that was ahead of the clock and still is in doubt."""
+
+    def next_check_us(self):
+        return min(self.due_us, self.ahead_us - 2 * TOLERANCE_US) if self.ahead_us else self.due_us
 
 
 class HeldLease(NamedTuple):
@@ -81,11 +91,14 @@ class Model:
         self.existing_agents: set[str] = set()
         self.expirations: list[Expiration] = []
         """All expirations that a leader has ever seen in the store, due or not."""
-        self.commit_ts = self.time_us = self.index = 0
+        self.fork_steps: set[tuple[str, int]] = set()
+        self.commit_ts = self.time_us = self.index = self.now_us = self.ahead_us = 0
 
     def begin_entry(self, at_us):
         self.index += 1
         self.time_us = max(at_us, self.time_us)
+        self.ahead_us = self.time_us if self.time_us > at_us + TOLERANCE_US else 0
+        self.now_us = at_us if self.ahead_us else self.time_us
 
     def step(self, name, *arguments):
         return getattr(self, "_" + name.replace(" ", "_"))(*arguments)
@@ -121,15 +134,47 @@ class Model:
         for key, ttl_us in writes:
             self.values.pop((agent, key), None)
             if ttl_us is not None:
-                due_us = self.time_us + ttl_us if ttl_us else None
-                self.values[agent, key] = Value(self.commit_ts, due_us, ttl_us, due_us)
+                self.values[agent, key] = self._new_value(self.commit_ts, ttl_us)
+                self._start_timer((agent, key))
         return result
 
+    def _new_value(self, commit_ts, ttl_us):
+        due_us = self.now_us + ttl_us if ttl_us else None
+        return Value(commit_ts, due_us, ttl_us, None, self.ahead_us)
+
+    def _start_timer(self, name):
+        value = self.values.get(name)
+        if value is None or not value.ttl_us or value.checked_us is not None:
+            return
+        if (value.due_us, value.ahead_us) > (self.now_us + value.ttl_us, self.ahead_us):
+            value = self._new_value(value.commit_ts, value.ttl_us)
+        self.values[name] = value._replace(checked_us=value.next_check_us())
+
+    def _restart(self, name):
+        value = self.values[name]
+        due_us = max(self.now_us + value.ttl_us, 0 if self.ahead_us else value.due_us)
+        value = value._replace(due_us=due_us, ahead_us=self.ahead_us)
+        self.values[name] = value._replace(checked_us=min(value.checked_us, value.next_check_us()))
+
+    def _check(self, name):
+        value = self.values[name]
+        is_reached = value.checked_us <= self.now_us
+        has_jumped = value.ahead_us and self.now_us >= value.ahead_us - TOLERANCE_US
+        is_in_future = self.ahead_us and value.due_us - value.ttl_us > self.now_us + TOLERANCE_US
+        if has_jumped or is_in_future:
+            self._restart(name)
+        elif self.now_us >= value.ahead_us - 2 * TOLERANCE_US:
+            self.values[name] = value._replace(ahead_us=0)
+        value = self.values[name]
+        if is_reached and value.due_us <= self.now_us:
+            del self.values[name]
+        elif is_reached:
+            self.values[name] = value._replace(checked_us=value.next_check_us())
+
     def _touch(self, agent, key):
-        value = self.values.get((agent, key))
-        if value is not None and value.ttl_us:
-            due_us = max(value.due_us, self.time_us + value.ttl_us)
-            self.values[agent, key] = value._replace(due_us=due_us)
+        self._start_timer((agent, key))
+        if (agent, key) in self.values and self.values[agent, key].ttl_us:
+            self._restart((agent, key))
         return self.writer.submit(touch(key, agent=agent)), None
 
     def _attach(self, agent, key):
@@ -138,6 +183,7 @@ class Model:
             return self._expect_rejection(Reason.STALE_OWNER, operation)
         if (agent, key) not in self.values:
             return self._expect_rejection(Reason.CONFLICT, operation)
+        self._start_timer((agent, key))
         return self._expect_commit(operation)
 
     def _acquire(self, lease):
@@ -196,12 +242,12 @@ class Model:
                 held = self.held.get((agent, name.removeprefix(system_records.LEASE)))
                 if held is not None and held.renewed_at == number:
                     del self.held[agent, name.removeprefix(system_records.LEASE)]
-            else:
-                value = self.values.get((agent, name))
-                if value is not None and value.checked_us == number <= self.time_us:
-                    self.values[agent, name] = value._replace(checked_us=value.due_us)
-                    if value.due_us <= self.time_us:
-                        del self.values[agent, name]
+            elif name == system_records.FORK and (agent, number) in self.fork_steps:
+                self.fork_steps.remove((agent, number))
+                for key in KEYS:
+                    self._start_timer((agent, key))
+            elif (agent, name) in self.values and self.values[agent, name].checked_us == number:
+                self._check((agent, name))
         self.commit_ts += len(self.values) + len(self.held) < before
         return codec.encode_submission(Submission(0, 0, b"", "", tuple(expirations))), None
 
@@ -215,9 +261,9 @@ class Model:
         if parent not in self.existing_agents:
             return self._expect_rejection(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
-        self.values.update(
-            {(name, key): Value(record.commit_ts, None) for key, record in copied.items()}
-        )
+        for key, value in copied.items():
+            self.values[name, key] = self._new_value(value.commit_ts, value.ttl_us)
+        self.fork_steps.add((name, self.now_us))
         self.existing_agents.add(name)
         return self._expect_commit(fork)
 
@@ -269,6 +315,16 @@ def _lost(lease):
         ([("touch", "a", "k"), ("attach", "a", "k")], SECOND_US),
         ([("expire", 0)], TTL_US - SECOND_US),
         ([("expire", 0)], SECOND_US),
+    ]
+)
+# A fork of a fork, whose own timers have not started yet, and a clock that goes back and returns.
+@example(
+    [
+        ([("write", "a", [("k", TTL_US)], "no token"), ("fork", "a")], 0),
+        ([("remove", "a", True), ("fork", "b"), ("touch", "b", "k")], -4 * TTL_US),
+        ([("expire", 0)], 0),
+        ([("expire", 0)], 4 * TTL_US),
+        ([("expire", 0)], TTL_US),
     ]
 )
 def test_expirations_match_the_model(history):

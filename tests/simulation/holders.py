@@ -10,7 +10,9 @@ from random import Random
 from typing import NamedTuple
 
 from statehouse_cluster.interfaces import Outcome
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec, keys, system_records
+from statehouse_server.core.codec import EntryBody
+from statehouse_server.core.feature_levels import FORK_EXPIRY_LEVEL, TTL_CLOCK_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import (
     Action,
@@ -23,7 +25,7 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
-from statehouse_server.core.system_records import Lease
+from statehouse_server.core.system_records import Fork, Lease, Removal
 
 from tests.oracle.memory_store import MemoryStore
 from tests.simulation.checker import Violation
@@ -34,6 +36,7 @@ from tests.simulation.world import World
 TTL_US = 2_000_000
 _HOLDERS = 4
 _AGENTS = ("held", "claimed")
+_FORK = "fork of held"
 _LEASE_NAME_BY_AGENT = {"held": "lock", "claimed": ""}
 """An empty name is a claim: a lease on the whole agent."""
 
@@ -82,6 +85,8 @@ class Holder:
             self._last_request = "take"
             record = Lease(_LEASE_NAME_BY_AGENT[self._agent], self._name, TTL_US)
             self._propose(node, system_records.operation_of(NAMESPACE, self._agent, record))
+        elif self._world.options.has("forks") and self._random.random() < 0.15:
+            self._use_fork(node)
         elif self._world.options.has("touches") and self._random.random() < 0.4:
             self._touch_or_attach(node, lease)
         elif self._random.random() < 0.5:
@@ -98,6 +103,16 @@ class Holder:
             self._propose(
                 node, operation, Precondition(NAMESPACE, self._agent, lease, held, self._token)
             )
+
+    def _use_fork(self, node: SimulatedNode) -> None:
+        self._last_request = self._random.choice(("fork", "fork", "remove", "touch"))
+        if self._last_request == "touch":
+            names = NAMESPACE, _FORK, f"k{self._random.randrange(3)}"
+            self._propose(node, Operation(*names, Kind.TOMBSTONE.value, b"", Action.TOUCH.value))
+            return
+        fork = Fork(_AGENTS[0], self._world.checker.max_seen_ts)
+        record = fork if self._last_request == "fork" else Removal()
+        self._propose(node, system_records.operation_of(NAMESPACE, _FORK, record))
 
     def _touch_or_attach(self, node: SimulatedNode, lease: str) -> None:
         names = NAMESPACE, self._agent, f"k{self._random.randrange(3)}"
@@ -159,6 +174,11 @@ class LeaseChecker:
         self._renewed_at_s: dict[tuple[str, str], float] = {}
         """When the last renewal was first applied, in simulation time."""
         self._ttls: dict[tuple[str, str], _Ttl] = {}
+        self._past_ttls: dict[int, dict[tuple[str, str], _Ttl]] = {}
+        """By commit_ts, what a fork at that point inherits."""
+        self._now_us = 0
+        """The time by which the current entry counts TTLs."""
+        self._is_log_ahead = False
 
     def check(self) -> None:
         """Raise Violation for a write without its lease, or for a premature expiration."""
@@ -167,15 +187,42 @@ class LeaseChecker:
             body, now_s = codec.decode_entry_body(payload), checker.applied_at[index]
             checked_ts = self._store.head.commit_ts
             self._store.index = index - 1
+            self._set_time(body)
             (results,) = self._store.apply(body)
             for encoded, result in zip(body.submissions, results, strict=True):
                 if not isinstance(result, Committed):
                     continue
+                self._allow_restarts(submission := codec.decode_submission(encoded))
                 if result.commit_ts > checked_ts:
                     checked_ts = result.commit_ts
                     row = self._store.rows.get(Table.EVENTS, checked_ts.to_bytes(8, "big"))
                     self._check_event(codec.decode_event(row), now_s)
-                self._record_renewal(codec.decode_submission(encoded), result, now_s)
+                    self._past_ttls[checked_ts] = dict(self._ttls)
+                self._record_renewal(submission, result, now_s)
+
+    def _set_time(self, body: EntryBody) -> None:
+        clock_us, log_us = body.committed_at_us, self._store.head.committed_at_us
+        self._is_log_ahead = log_us > clock_us + 5_000_000 and body.level >= TTL_CLOCK_LEVEL
+        self._now_us = clock_us if self._is_log_ahead else max(clock_us, log_us)
+
+    def _allow_restarts(self, submission: Submission) -> None:
+        """Once the clock has gone back, a TTL that the leader reports may start again."""
+        for expiration in submission.expirations:
+            _, agent_id, key = keys.names(expiration.key)
+            for name, ttl in self._ttls.items():
+                is_job = name[0] == agent_id and key == system_records.FORK
+                if is_job or (self._is_log_ahead and name == (agent_id, key)):
+                    expires_at_us = min(ttl.expires_at_us, self._now_us + ttl.duration_us)
+                    self._ttls[name] = ttl._replace(expires_at_us=expires_at_us)
+
+    def _replace_fork(self, event: EventBody, key: str) -> None:
+        self._ttls = {name: ttl for name, ttl in self._ttls.items() if name[0] != _FORK}
+        if key == system_records.REMOVED or event.level < FORK_EXPIRY_LEVEL:
+            return
+        point = self._store.view().lineage(NAMESPACE, _FORK, event.commit_ts)[0].commit_ts
+        for (agent_id, name), ttl in self._past_ttls[point].items():
+            if agent_id == _AGENTS[0]:
+                self._ttls[_FORK, name] = _Ttl(ttl.duration_us, self._now_us + ttl.duration_us)
 
     def _record_renewal(self, submission: Submission, result: Committed, now_s: float) -> None:
         if not submission.transaction:
@@ -192,7 +239,9 @@ class LeaseChecker:
         if (ttl is not None) != bool(result.versions[0]):
             raise Violation(f"a touch of {name} returned {result.versions}, but its TTL is {ttl}")
         if ttl is not None:
-            expires_at_us = max(ttl.expires_at_us, result.committed_at_us + ttl.duration_us)
+            expires_at_us = self._now_us + ttl.duration_us
+            if not self._is_log_ahead and name[0] != _FORK:
+                expires_at_us = max(ttl.expires_at_us, expires_at_us)
             self._ttls[name] = _Ttl(ttl.duration_us, expires_at_us, is_touched=True)
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
@@ -214,11 +263,16 @@ class LeaseChecker:
             if row.key.startswith(system_records.LEASE):
                 self._check_lease(name, event, index in expired_indexes, row.kind, now_s)
                 continue
+            if row.agent_id == _FORK and row.key in (system_records.FORK, system_records.REMOVED):
+                self._replace_fork(event, row.key)
+                continue
             if index in expired_indexes:
                 ttl = self._ttls.pop(name, None)
-                if ttl is None or ttl.expires_at_us > event.committed_at_us:
+                if ttl is None or ttl.expires_at_us > self._now_us:
                     raise Violation(f"{name} expired too early")
                 self._world.cover("value expired")
+                if row.agent_id == _FORK:
+                    self._world.cover("inherited value expired")
                 if ttl.is_touched:
                     self._world.cover("touched value expired")
                 continue
@@ -231,7 +285,7 @@ class LeaseChecker:
                 continue
             self._ttls.pop(name, None)
             if ttls_us.get(index):
-                self._ttls[name] = _Ttl(ttls_us[index], event.committed_at_us + ttls_us[index])
+                self._ttls[name] = _Ttl(ttls_us[index], self._now_us + ttls_us[index])
 
     def _check_lease(
         self, name: tuple[str, str], event: EventBody, is_expired: bool, kind: int, now_s: float

@@ -83,6 +83,8 @@ WORKLOADS = {
     "follower-reads": 0.6,
     # Every other user has the SDK's setting `follower_reads`.
     "follower-reads-setting": 1.0,
+    # The clients of "holders" also fork an agent whose values have TTLs.
+    "forks": 0.6,
     # Clients hold leases and pause beyond their expiry, and values expire.
     "holders": 0.25,
     # Clients repeat payments under idempotency keys.

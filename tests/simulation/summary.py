@@ -63,6 +63,7 @@ _WORKLOAD_EFFECTS = (
     "upload: rejected",
     "value expired",
     "touched value expired",
+    "inherited value expired",
     "old release rejected",
     "read served by a follower",
     "user read served by a follower",

@@ -1163,7 +1163,7 @@ class AsyncStatehouse:
             *keys: The keys.
 
         Returns:
-            The keys whose TTL restarted: not those that are missing, inherited or have no TTL.
+            The keys whose TTL restarted: not those that are missing or have no TTL.
 
         Raises:
             OutcomeUnknownError: The TTLs may or may not have restarted. Repeating it is safe.

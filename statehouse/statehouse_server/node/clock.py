@@ -18,10 +18,11 @@ from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import ClockOffset
 
+from statehouse_server.core.apply.timers import CLOCK_DIFFERENCE_US_MAX
 from statehouse_server.node.clock_jumps import STEP_US_MAX, ClockJumps, Jump
 from statehouse_server.storage.state_store import StateStore
 
-CLOCK_DIFFERENCE_S_MAX: Final = 5.0
+CLOCK_DIFFERENCE_S_MAX: Final = CLOCK_DIFFERENCE_US_MAX / 1e6
 """Clocks agree if they are within this skew of each other."""
 _CLOCK_LEAD_S_MAX: Final = 3600.0
 _HELD_STEP_US_MAX: Final = 10_000_000
@@ -76,7 +77,7 @@ def future_timestamp_problem(name: str, ahead_s: float) -> str:
         return ""
     return (
         f"the last commit is dated {timedelta(seconds=int(ahead_s))} later than the clock of "
-        f"{name}, because a clock was wrong: until then, commits get that timestamp, and TTLs, "
+        f"{name}, because a clock was wrong: until then, commits get that timestamp, and "
         "retention and `expire` stand still"
     )
 

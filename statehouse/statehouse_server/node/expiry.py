@@ -9,11 +9,14 @@ import contextlib
 import heapq
 from collections import Counter, deque
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from statehouse_server.core import limits
-from statehouse_server.core.apply.timers import LeaseRow, decode_lease
+from statehouse_server.core.apply.fork_timers import FORK_KEY
+from statehouse_server.core.apply.timers import CLOCK_DIFFERENCE_US_MAX, LeaseRow, decode_lease
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.feature_levels import TTL_CLOCK_LEVEL
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.async_bridge import start_work
@@ -90,6 +93,34 @@ class LeaseClock:
     def delay_s(self, now_s: float) -> float:
         """Return the seconds until the next deadline or the next poll, whichever is sooner."""
         return min(_POLL_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _POLL_S
+
+
+class FutureTimers:
+    """Finds the TTLs that started at a date which the clock has since gone back from.
+
+    Reporting one makes `apply` restart it by the clock. The table is searched once for each time
+    that the last commit is found to be dated ahead.
+    """
+
+    def __init__(self) -> None:
+        self._last_commit_us = 0
+        self._after: Expiration | None = None
+        """Where the search continues; None once it is done."""
+
+    def restart(self) -> None:
+        self._last_commit_us = 0
+
+    def next_batch(self, view: StateView, now_us: int, count: int) -> list[Expiration] | None:
+        """Return those among the next `count` TTLs, or None if there is nothing to search."""
+        if view.committed_at_us - now_us <= CLOCK_DIFFERENCE_US_MAX:
+            return None
+        if view.committed_at_us != self._last_commit_us:
+            self._last_commit_us, self._after = view.committed_at_us, Expiration(b"", now_us)
+        if self._after is None:
+            return None
+        batch = [row for row, _ in islice(view.timers.expiries_with_users(self._after), count)]
+        self._after = batch[-1] if len(batch) == count else None
+        return [row for row in batch if view.timers.is_dated_after(row, now_us)]
 
 
 class ExpiryWorker:
@@ -208,6 +239,7 @@ class ExpiryWorker:
     async def _run(self) -> None:
         stall_deadline_s = self._loop.time()
         pace = ExpiryPace(self._store.ttl_writes, self._loop.time())
+        future_timers = FutureTimers()
         while True:
             if self._is_loading or self._loop.time() > stall_deadline_s + _STALL_S:
                 await self._load_leases()
@@ -223,13 +255,28 @@ class ExpiryWorker:
             has_progress = bool(leases) and await self._propose(leases)
             if values and not self._clock.skew_problem():
                 has_progress |= await self._propose(values)
+            work = _work_of(values, count)
+            if await self._restart_future_timers(future_timers, count):
+                has_progress, work = True, work + count
             now_s = self._loop.time()
             pace.record_round(now_s - started_s, self._store.ttl_writes, now_s)
             delay_s = self._leases.delay_s(now_s)
             if has_progress:
-                delay_s = min(delay_s, pace.pause_s(len(values), has_clients=has_clients))
+                delay_s = min(delay_s, pace.pause_s(work, has_clients=has_clients))
             stall_deadline_s = self._loop.time() + delay_s
             await (next_tick(_POLL_S) if delay_s == _POLL_S else asyncio.sleep(delay_s))
+
+    async def _restart_future_timers(self, timers: FutureTimers, count: int) -> bool:
+        """Continue the search for them. Return whether it has advanced."""
+        # At an earlier level, reporting a TTL that the log's time has passed would end it.
+        if self._store.head.level < TTL_CLOCK_LEVEL:
+            return False
+        with self._store.view() as view:
+            found = timers.next_batch(view, self._store.now_us(), count)
+        if found and (self._clock.skew_problem() or not await self._propose(found)):
+            timers.restart()
+            return False
+        return found is not None
 
     async def _load_leases(self) -> None:
         """Give each holder its full TTL, because it could not renew before this node served."""
@@ -250,3 +297,9 @@ class ExpiryWorker:
         except RequestError:
             return False
         return True
+
+
+def _work_of(values: list[Expiration], count: int) -> int:
+    """Return how many values a batch is worth. Forks' steps must not slow a backlog down."""
+    has_step = len(values) < count and any(value.key.endswith(FORK_KEY) for value in values)
+    return len(values) + has_step * limits.FORK_TTL_ROWS_MAX

@@ -3,7 +3,7 @@
 Searching both keeps results independent of how log entries are batched.
 """
 
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 
 from statehouse_server.core import codec
 from statehouse_server.core.codec import Latest
@@ -61,6 +61,14 @@ class Records:
         stored = self._rows.last(Table.LATEST, end)
         count = bisect_right(self._batch_keys, end)
         return max(stored[0] if stored else b"", self._batch_keys[count - 1] if count else b"")
+
+    def next_key(self, start: bytes) -> bytes:
+        """Like `last_key`, but returns the first key from `start` on."""
+        self._scan_puts()
+        stored = self._rows.first(Table.LATEST, start)
+        index = bisect_left(self._batch_keys, start)
+        keys = [*self._batch_keys[index : index + 1], *(stored[:1] if stored else ())]
+        return min(keys, default=b"")
 
     def _new_versions(self, key: bytes) -> list[Version]:
         self._scan_puts()

@@ -1,15 +1,19 @@
 """Finds in the history which TTL a value was written with, and whether that TTL has run out."""
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable, Iterator
+from functools import cached_property
 from typing import NamedTuple
 
+from statehouse_server.core.feature_levels import FORK_EXPIRY_LEVEL
 from statehouse_server.core.model import Action, ActionRow, Record
 from statehouse_server.core.pauses import Pause
-from statehouse_server.core.query_results import VersionRow
+from statehouse_server.core.query_results import DiffRow, ForkRow, VersionRow
 from statehouse_server.rpc.backend import StateView
 
 _CACHED_MAX = 65_536
 """How many commits and actions a scan keeps in memory."""
+_EXPIRY = (Action.EXPIRE,)
+_KEEPING_EXPIRY = (Action.ATTACH, Action.ADD)
 
 
 class Lifetime(NamedTuple):
@@ -31,16 +35,65 @@ class Lifetimes:
         self._actions_by_commit: dict[int, dict[tuple[str, str, int], ActionRow]] = {}
         self._cached_count = 0
 
+    @cached_property
+    def _forks(self) -> list[tuple[ForkRow, bool]]:
+        """The forks that lead to the agent, the nearest first, and whether each inherited TTLs."""
+        forks = self._view.lineage(self._namespace, self._agent_id, self._at)
+        events = [self._view.event(fork.forked_at) for fork in forks]
+        return [
+            (fork, event is not None and event.body.level >= FORK_EXPIRY_LEVEL)
+            for fork, event in zip(forks, events, strict=True)
+        ]
+
     def own_ttl_us(self, record: Record) -> int:
-        """The TTL with which the agent wrote a value. An inherited value has none."""
-        if record.commit_ts <= self._removed_at:
-            return 0  # Inherited, perhaps from an earlier generation with the same name.
-        if not self._actions(record.commit_ts):
-            return 0
-        return self._action(self._agent_id, record).ttl_us
+        """The TTL that a value has in the agent. Forks of earlier feature levels inherit none."""
+        writer = self._writer_of_ttl(record) if self._actions(record.commit_ts) else None
+        return 0 if writer is None else self._action(writer, record).ttl_us
+
+    def without_inherited_expiries(
+        self, rows: Iterable[DiffRow | Pause], now_us: int
+    ) -> Iterator[DiffRow | Pause]:
+        """Omits the keys whose value, on the side of this agent, was ended by an inherited TTL."""
+        inherits_ttls = bool(self._forks) and self._forks[0][1]
+        for row in rows:
+            if row is None or not inherits_ttls:
+                yield row
+            else:
+                is_omitted = yield from self._ends_by_inheritance(row, now_us)
+                yield None if is_omitted else row
+
+    def _ends_by_inheritance(
+        self, difference: DiffRow, now_us: int
+    ) -> Generator[Pause, None, bool]:
+        """Whether a key has expired by now, and the fork did nothing that starts another TTL."""
+        forked_at, names = self._forks[0][0].forked_at, (self._namespace, self._agent_id)
+        if difference.b is not None and not (yield from self.of(difference.b, now_us)).has_expired:
+            return False
+        expected = _EXPIRY if difference.b is None else _KEEPING_EXPIRY
+        for row in self._view.versions(*names, difference.key, 1, self._at, True):
+            if row is not None and row.record.commit_ts < forked_at:
+                return expected is _KEEPING_EXPIRY and self.own_ttl_us(row.record) > 0
+            # A trimmed version may have kept the expiry. If in doubt, the parent keeps its value.
+            if row is not None and not row.record.trimmed:
+                if self._action(self._agent_id, row.record).action not in expected:
+                    return False
+                expected = _KEEPING_EXPIRY
+            yield
+        return False
+
+    def _writer_of_ttl(self, record: Record) -> str | None:
+        """The agent that wrote a version, unless a fork on the way did not inherit its TTL."""
+        writer = self._agent_id
+        for fork, inherits_ttls in self._forks:
+            if record.commit_ts >= fork.forked_at:
+                break
+            if not inherits_ttls:
+                return None
+            writer = fork.parent_id
+        return writer
 
     def of(self, record: Record, now_us: int) -> Generator[Pause, None, Lifetime]:
-        """The lifetime of a value in the agent that wrote it, which may be an ancestor."""
+        """The lifetime of a value: in this agent if it has the TTL, or else in its writer."""
         if not self._actions(record.commit_ts):
             return Lifetime()
         names = self._namespace, self._agent_id, record.key
@@ -62,14 +115,16 @@ class Lifetimes:
 
         A touch leaves no trace, so a value may have had all of its TTL left when it was replaced.
         """
-        writer, record = written.agent_id, written.record
-        removed_at = self._next_removal(writer, record.commit_ts)
+        holder, record, held_since = written.agent_id, written.record, written.record.commit_ts
+        if self._writer_of_ttl(record) is not None:
+            holder, held_since = self._agent_id, max(held_since, self._removed_at)
+        removed_at = self._next_removal(holder, held_since)
         end_ts = removed_at - 1 if removed_at else None
-        names = self._namespace, writer, record.key
+        names = self._namespace, holder, record.key
         for row in self._view.versions(*names, record.commit_ts + 1, end_ts):
             # In a fork, the marker of an ancestor's trimmed versions may come first.
             if row is not None and row.record.commit_ts > record.commit_ts and not row.attached:
-                is_expiry = self._action(writer, row.record).action == Action.EXPIRE
+                is_expiry = self._action(row.agent_id, row.record).action == Action.EXPIRE
                 return is_expiry or row.record.committed_at_us + ttl_us <= now_us
             yield
         removal = self._view.event(removed_at)

@@ -98,7 +98,12 @@ def _time_us(point: common_pb2.Point) -> int:
 
 
 def _check_past(time_us: int, view: StateView, now_us: NowUs) -> None:
-    if time_us > max(now_us(), view.committed_at_us):
+    clock_us = now_us()
+    if problem := view.undated_time_problem(time_us, clock_us):
+        raise RequestError(
+            Reason.FUTURE_POINT, f"the time {_format_time(time_us)} cannot be read: {problem}"
+        )
+    if time_us > max(clock_us, view.committed_at_us):
         raise RequestError(
             Reason.FUTURE_POINT,
             f"the time {_format_time(time_us)} is in the future; ask for a past one",

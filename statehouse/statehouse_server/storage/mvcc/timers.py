@@ -8,8 +8,15 @@ from collections.abc import Iterator
 from itertools import chain, groupby, islice
 
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.fork_timers import FORK_KEY
 from statehouse_server.core.apply.retention.watermarks import is_compacted_range
-from statehouse_server.core.apply.timers import LeaseRow, decode_expiry, decode_lease, expiry_key
+from statehouse_server.core.apply.timers import (
+    LeaseRow,
+    decode_expiry,
+    decode_lease,
+    decode_ttl,
+    expiry_key,
+)
 from statehouse_server.core.keys import Table, agent_key, escaped, terminated, u64
 from statehouse_server.core.model import Expiration
 from statehouse_server.storage.table_rows import Rows
@@ -33,6 +40,13 @@ class StoredTimers:
         start = b"" if after is None else expiry_key(after.number, after.key) + b"\x00"
         for key, row in self._rows.forward(Table.EXPIRIES, start, b""):
             yield Expiration(key[8:], int.from_bytes(key[:8], "big")), decode_expiry(row)[1]
+
+    def is_dated_after(self, expiration: Expiration, time_us: int) -> bool:
+        """Whether a TTL, or a step of a fork's job, was scheduled when the clock was later."""
+        if expiration.key.endswith(FORK_KEY):
+            return expiration.number > time_us
+        row = self._rows.get(Table.TTLS, expiration.key)
+        return decode_ttl(row).is_dated_after(time_us) if row else False
 
     def leases(self, scope: bytes = b"") -> Iterator[tuple[bytes, LeaseRow]]:
         """Yields the key and row of each held lease whose key starts with `scope`."""

@@ -1,13 +1,103 @@
 """History that retention has trimmed makes no live value count as expired."""
 
 import time
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from types import SimpleNamespace
+
+import pytest
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving
 
 HOUR = timedelta(hours=1)
+
+
+@asynccontextmanager
+async def forked(directory):
+    """Yields a client and `pass_time`. The fork `draft` has inherited `k`, with a TTL."""
+    clock = SimpleNamespace(now_us=time.time_ns() // 1000)
+    async with (
+        serving(directory, lambda: clock.now_us) as node,
+        AsyncStatehouse(node.address, namespace="ns") as client,
+    ):
+
+        async def pass_time(hours):
+            clock.now_us += int(hours * 3600 * 10**6)
+            await node.node._expiry.catch_up()
+
+        await client.put("main", "k", 1, ttl=HOUR)
+        await client.fork("main", "draft")
+        await pass_time(0.6)
+        yield client, pass_time
+
+
+async def attach(client):
+    await client.tooling.attach("draft", [(await client.get_state("draft", "k"), b"vector")])
+
+
+USES = {
+    "none": lambda client: client.get("draft", "k"),
+    "attach": attach,
+    "increment": lambda client: client.increment("draft", "k"),
+}
+PARENTS = {
+    "touches": (lambda client: client.touch("main", "k"), 1),
+    "makes it permanent": (lambda client: client.put("main", "k", 1), 1),
+    "replaces it": (lambda client: client.put("main", "k", 7), 7),
+}
+
+
+@pytest.mark.parametrize(
+    ("use", "parent"),
+    [*(("none", name) for name in PARENTS), *zip(list(USES)[1:], PARENTS, strict=False)],
+)
+def test_a_merge_keeps_the_parents_value_when_an_inherited_ttl_ends(tmp_path, use, parent):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            change, expected = PARENTS[parent]
+            await change(client)
+            await USES[use](client)
+            before_expiry = await client.put("draft", "plan", "new")
+            await pass_time(0.6)
+            assert await client.get("draft", "k") is None
+            for source_at in (before_expiry, None):
+                await client.merge("draft", "main", source_at=source_at)
+                assert await client.get("main", "k") == expected
+            assert await client.get("main", "plan") == "new"
+            differences = await client.diff("main", other="draft")
+            assert [change.key for change in differences.keys] == ["k"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ending", ["delete", "own ttl"])
+def test_a_merge_still_deletes_what_the_fork_itself_has_ended(tmp_path, ending):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            await client.touch("main", "k")
+            if ending == "delete":
+                await client.delete("draft", "k")
+            else:
+                await client.put("draft", "k", 2, ttl=60)
+            await pass_time(0.6)
+            assert await client.get("main", "k") == 1
+            await client.merge("draft", "main")
+            assert await client.get("main", "k") is None
+
+    run(scenario)
+
+
+def test_a_value_that_a_fork_kept_alive_is_restored_there_although_its_parents_expired(tmp_path):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            assert await client.touch("draft", "k") == ["k"]
+            await pass_time(0.6)
+            assert await client.get("main", "k") is None
+            await client.revert("draft", await client.delete("draft", "k"))
+            assert await client.tooling.get_ttls("draft", ["k"]) == {"k": HOUR}
+
+    run(scenario)
 
 
 def test_a_fork_keeps_a_value_with_a_ttl_whose_key_was_trimmed_in_an_ancestor(tmp_path):

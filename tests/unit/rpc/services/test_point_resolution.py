@@ -24,6 +24,9 @@ class FakeView:
     def resolve_time(self, time_us, *, first=False):
         return min(max(time_us, 0) // 1000, self.commit_ts)
 
+    def undated_time_problem(self, time_us, now_us):
+        return ""
+
     def label(self, namespace, agent_id, name):
         return self._labels.get(name) if (namespace, agent_id) == SCOPE else None
 

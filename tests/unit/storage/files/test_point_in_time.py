@@ -5,6 +5,7 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -519,3 +520,74 @@ def test_exact_time_of_a_commit_includes_it(tmp_path):
         assert restored.store.head.commit_ts == 2
     with pytest.raises(StoreOpenError, match="that early"), rewound(tmp_path, point.replace(1960)):
         pass
+
+
+def timed_database(directory, *timed_operations):
+    """Commits each operation at its offset from the start, and returns the database's path."""
+    clock = SimpleNamespace(now_us=START_US)
+    with closing(StateStore(directory / "state", now_us=lambda: clock.now_us)) as store:
+        for client, (offset_us, operation) in enumerate(timed_operations, 1):
+            clock.now_us = START_US + offset_us
+            if operation is None:
+                expire_what_is_due(store)
+            else:
+                submission = Writer(client).submit(operation, born_at=store.head.commit_ts)
+                commit_at_this_level(store, submission)
+    (database_dir,) = (directory / "state").glob("db-*")
+    return database_dir
+
+
+def commit_at_this_level(store, submission):
+    index = store.position().index + 1
+    entry = Entry(index, 1, store.build_payload([submission], FEATURE_LEVEL))
+    store.apply([entry], Position(index, 1), None)
+
+
+def expire_what_is_due(store):
+    for _ in range(3):  # A fork's job, the check of a touched value, and the expiry.
+        with store.view() as view:
+            commit_at_this_level(store, due_expirations(view, Random(0)))
+
+
+def keys_at(directory, offset_us, agent, *operations):
+    with closing(StateStore(directory / "state", now_us=lambda: START_US + offset_us)) as store:
+        for client, operation in enumerate(operations, 100):
+            submission = Writer(client).submit(operation, born_at=store.head.commit_ts)
+            commit_at_this_level(store, submission)
+        expire_what_is_due(store)
+        with store.view() as view:
+            return list(view.keys("default", agent))
+
+
+FORKED = [
+    (0, write("k", ttl_us=5 * SECOND_US)),
+    (0, system_operation(system_records.Fork("a", 1), agent="f")),
+    (0, None),
+]
+
+
+@pytest.mark.parametrize(
+    "ending", [write("other"), system_operation(system_records.Removal(), agent="f")]
+)
+def test_a_restored_fork_has_its_inherited_ttls_in_full_again(tmp_path, ending):
+    database_dir = timed_database(tmp_path, *FORKED, (0, ending), (9 * SECOND_US, None))
+    rewind(database_dir, 2)
+    restart_ttls(database_dir, START_US + DAY_US)
+    assert keys_at(tmp_path, DAY_US + 4 * SECOND_US, "f") == ["k"]
+    assert keys_at(tmp_path, DAY_US + 5 * SECOND_US, "f") == []
+
+
+def test_the_timer_of_a_fork_that_was_undone_ends_no_value_of_a_commit_with_its_number(tmp_path):
+    rewind(timed_database(tmp_path, *FORKED), 1)
+    assert keys_at(tmp_path, DAY_US, "f", write("k", agent="f")) == ["k"]
+
+
+def test_a_time_between_the_clock_and_a_last_commit_in_the_future_is_not_restored(tmp_path):
+    database_dir = timed_database(tmp_path, (0, write("k")), (100 * DAY_US, write("k")))
+    start, now_us = datetime.fromtimestamp(START_US / 1e6, UTC), START_US + DAY_US
+    for days in (1, 50):
+        with pytest.raises(StoreOpenError, match="the last commit is dated 99 days"):
+            rewind(database_dir, start + timedelta(days=days), now_us)
+    rewind(database_dir, start + timedelta(hours=1), now_us)
+    with closing(StateStore(tmp_path / "state", now_us=lambda: now_us)) as store:
+        assert store.head.commit_ts == 1
