@@ -82,7 +82,9 @@ class MemoryStore:
         return self._now_us()
 
     def build_payload(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
-        time_us = max(self._now_us(), self.head.committed_at_us)
+        time_us = self._now_us()
+        if level < feature_levels.TTL_CLOCK_LEVEL:
+            time_us = max(time_us, self.head.committed_at_us)
         seed = time_us.to_bytes(codec.SEED_BYTES, "big")
         # The simulated feature level may be higher than any that the apply engine supports.
         level = min(level, feature_levels.FEATURE_LEVEL)
