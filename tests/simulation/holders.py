@@ -64,6 +64,7 @@ class Holder:
         self._name = f"h{number}"
         self._sequence = 0
         self._token = 0
+        self._written_at = 0
         self._last_request = ""
 
     def schedule(self) -> None:
@@ -81,12 +82,12 @@ class Holder:
 
     def _submit(self, node: SimulatedNode) -> None:
         lease = system_records.LEASE + _LEASE_NAME_BY_AGENT[self._agent]
-        if not self._token:
+        if self._world.options.has("forks") and self._written_at and self._random.random() < 0.2:
+            self._use_fork(node)
+        elif not self._token:
             self._last_request = "take"
             record = Lease(_LEASE_NAME_BY_AGENT[self._agent], self._name, TTL_US)
             self._propose(node, system_records.operation_of(NAMESPACE, self._agent, record))
-        elif self._world.options.has("forks") and self._random.random() < 0.15:
-            self._use_fork(node)
         elif self._world.options.has("touches") and self._random.random() < 0.4:
             self._touch_or_attach(node, lease)
         elif self._random.random() < 0.5:
@@ -105,13 +106,14 @@ class Holder:
             )
 
     def _use_fork(self, node: SimulatedNode) -> None:
-        self._last_request = self._random.choice(("fork", "fork", "remove", "touch"))
-        if self._last_request == "touch":
+        self._last_request = "fork"
+        use = self._random.choice(("begin", "begin", "begin", "remove", "touch"))
+        if use == "touch":
             names = NAMESPACE, _FORK, f"k{self._random.randrange(3)}"
             self._propose(node, Operation(*names, Kind.TOMBSTONE.value, b"", Action.TOUCH.value))
             return
-        fork = Fork(_AGENTS[0], self._world.checker.max_seen_ts)
-        record = fork if self._last_request == "fork" else Removal()
+        fork = Fork(_AGENTS[0], self._written_at)
+        record = fork if use == "begin" else Removal()
         self._propose(node, system_records.operation_of(NAMESPACE, _FORK, record))
 
     def _touch_or_attach(self, node: SimulatedNode, lease: str) -> None:
@@ -147,8 +149,12 @@ class Holder:
             return
         status = "done" if isinstance(result, Committed) else "rejected"
         self._world.count(f"holder {self._last_request}: {status}")
+        if self._last_request == "fork":
+            return
         if not isinstance(result, Committed):
             self._token = 0
+        elif self._last_request == "write":
+            self._written_at = result.commit_ts
         elif self._last_request == "take":
             self._token = result.commit_ts
 
