@@ -35,6 +35,7 @@ from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.erasures import Repeated
 from statehouse_server.recovery.errors import RecoveryError
+from statehouse_server.recovery.policy import RepeatedPolicy
 from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
@@ -171,7 +172,8 @@ _erased_option = click.option(
     "--erased",
     "erasures",
     metavar="LOG",
-    help="The file or URL that `statehousectl erasures` wrote. Its erasures are repeated.",
+    help="The file or URL that `statehousectl erasures` wrote. Its erasures and revocations are "
+    "repeated, and its retention rules unless they trim more.",
 )
 _no_erasures_option = click.option(
     "--no-erasures", is_flag=True, help="Confirm that nothing was erased after this data ends."
@@ -298,7 +300,7 @@ def _make_cluster(
         **_sole_member(settings),
     )
     click.echo(
-        f"{_describe_cluster(settings, cluster)}\n"
+        f"{_describe_cluster(settings, cluster, 'member')}\n"
         f"{source} is unchanged. Never start an old member again."
     )
 
@@ -320,7 +322,9 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
     }
 
 
-def _describe_cluster(settings: config.NodeConfig, cluster: force_new_cluster.NewCluster) -> str:
+def _describe_cluster(
+    settings: config.NodeConfig, cluster: force_new_cluster.NewCluster, source: str = "backup"
+) -> str:
     next_step = (
         ", then add members with empty data directories."
         if settings.peer_address
@@ -329,6 +333,7 @@ def _describe_cluster(settings: config.NodeConfig, cluster: force_new_cluster.Ne
     )
     return (
         f"{_describe_erasures(cluster.erasures)}"
+        f"{_describe_policy(cluster.policy, source)}"
         f"{settings.data_dir.absolute()} holds {settings.name}, the only member of the new cluster "
         f"{cluster.cluster_id}, up to commit {_format_head(cluster.head)}\n"
         f"Its fencing tokens have epoch {cluster.epoch}: keep that for --after-epoch next time.\n"
@@ -386,8 +391,8 @@ def restore(
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
 
-    Credentials that were revoked between --at and the end of the backup stay revoked. Other changes
-    of access in that time are undone, and listed.
+    Credentials that were revoked after --at, or in the log of --erased, stay revoked. Rights that
+    were withdrawn after the backup stay withdrawn. Other changes of access are undone, and listed.
 
     Exits with code 1, although the cluster is restored, if a thread has lost its messages because a
     client of 0.13.0 or earlier pruned or compacted it with erase_on_delete after --at. It also does
@@ -469,6 +474,8 @@ def _describe_rule(namespace: str, rule: Rule) -> str:
     agents = pattern(rule.agent_prefix, whole_names=rule.whole_names)
     keys = pattern(rule.key_prefix, whole_names=rule.whole_names)
     scope = f"namespace {namespace}, agents {agents}, keys {keys}"
+    if rule.deleted:
+        return f"{scope}: deleted"
     return f"{scope}: keeps {' and '.join(kept) or 'everything'}"
 
 
@@ -488,6 +495,27 @@ def _describe_erasures(repeated: Repeated | None) -> str:
         f"cluster {export.cluster_id}, at {exported_at}: repeat any later erasures yourself.\n"
         f"Skipped {sum(skipped.values())} erasure(s){':' if reasons else '.'}{''.join(reasons)}\n"
     )
+
+
+def _describe_policy(policy: RepeatedPolicy | None, source: str) -> str:
+    if policy is None:
+        return ""
+    lines = []
+    if policy.is_complete or policy.access_count:
+        lines.append(f"Repeated {policy.access_count} revocation(s) and withdrawal(s) of rights.")
+    for heading, rules in (
+        ("Repeated these later changes of retention rules, which keep more:", policy.rules),
+        ("NOT repeated, because they trim more. Repeat those you want:", policy.trimming_rules),
+    ):
+        if rules:
+            lines += [heading, *(f"  {_describe_rule(*rule)}" for rule in rules)]
+    if not policy.is_complete:
+        lines.append(
+            f"{'Otherwise, access' if lines else 'Access'} is that of the {source}, and so are the "
+            "retention rules, because no erasure log has all their later changes. Repeat any later "
+            "revocations before clients connect."
+        )
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _warn(line: str) -> None:

@@ -100,3 +100,27 @@ def test_a_certificate_for_the_recovery_admin_works(tmp_path):
         assert run([*options, "user", "delete", name]) != 0
         assert run([*options, "token", "create", "ada"]) == 0
         assert run([*options, "user", "delete", name]) == 0
+
+
+def test_a_user_who_was_deleted_after_the_backup_stays_out(tmp_path, capsys):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+
+        def as_user(name, *arguments):
+            address = cluster.nodes[0].client_address
+            assert run(["--url", address, "--credentials", f"certs/{name}.toml", *arguments]) == 0
+
+        cluster.create_user("cleo", roles=["reader"])
+        cluster.create_user("backup", roles=["operator", "reader"])
+        with cluster.client() as admin:
+            admin.put("faq", "refunds", "30 days")
+            as_user("cleo", "erasures", "reader.jsonl")
+            assert "the log gets no revocations" in capsys.readouterr().err
+            assert "user/" not in (tmp_path / "reader.jsonl").read_text()
+            as_user("backup", "backup", "earlier.backup")
+            admin.auth.remove_user("cleo")
+        as_user("backup", "erasures", "erasures.jsonl")
+
+    with cluster.restored("earlier.backup", erased="erasures.jsonl") as node:
+        assert eventually(lambda: refund_period(node, "admin")) == "30 days"
+        assert refund_period(node, "cleo") is None
+        assert "user cleo" in cluster.restore_warnings

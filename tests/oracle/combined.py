@@ -219,8 +219,9 @@ class Scenario:
             # A restore revokes all leases, and records later retention rules that trimmed history.
             is_reset = not operation.kind and (name in leases or name[0] == system_records.RULES)
             is_erasure = operation.key in (system_records.ERASED, system_records.REMOVED)
+            is_logged = is_erasure or name[0] == system_records.RULES
             require(
-                is_expiry or (is_restored and is_reset) or (repeats_erasures and is_erasure),
+                is_expiry or (is_restored and is_reset) or (repeats_erasures and is_logged),
                 f"unexpected {operation}",
             )
         if is_next_day:

@@ -12,7 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._calls import reads
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
 from statehouse._transport.failure import FailedAttempt, without_url_advice
 from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
@@ -215,14 +215,24 @@ async def record_thread_expiry(session: Session, namespace: str) -> None:
 async def export_erasures(session: Session, after: int) -> ErasureExport:
     """Return the erasures after a commit, in pages so that each fits into the client's timeout."""
     erasures: list[ErasureRecord] = []
+    changes: list[PolicyChange] = []
+    start, has_changes = after, True
     while True:
-        start = erasures[-1].commit_ts if erasures else after
-        request = requests.build(history.ListErasuresRequest, after=start, limit=_ERASURES_PER_CALL)
+        request = requests.build(
+            history.ListErasuresRequest,
+            after=start,
+            limit=_ERASURES_PER_CALL,
+            with_policy_changes=True,
+        )
         responses = await session.collect(request)
-        page = [row for response in responses for row in response.erasures]
-        erasures += map(_erasure_of, page)
+        new_erasures = [_erasure_of(row) for response in responses for row in response.erasures]
+        new_changes = [_change_of(row) for response in responses for row in response.policy_changes]
+        erasures += new_erasures
+        changes += new_changes
+        last = responses[-1]
+        has_changes &= last.has_policy_changes
+        page: list[ErasureRecord | PolicyChange] = [*new_erasures, *new_changes]
         if len(page) < _ERASURES_PER_CALL:
-            last = responses[-1]
             return ErasureExport(
                 cluster_id=last.cluster_id,
                 first_cluster_id=last.first_cluster_id,
@@ -231,7 +241,13 @@ async def export_erasures(session: Session, after: int) -> ErasureExport:
                 through=last.served_at,
                 exported_at=datetime_of_us(last.exported_at_us),
                 erasures=tuple(erasures),
+                policy_changes=tuple(changes) if has_changes else None,
             )
+        start = max(row.commit_ts for row in page)
+
+
+def _change_of(row: history.PolicyChange) -> PolicyChange:
+    return PolicyChange(row.commit_ts, row.epoch, row.namespace, row.key, row.value)
 
 
 def _erasure_of(row: history.ErasureRecord) -> ErasureRecord:

@@ -50,6 +50,25 @@ class ErasureRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class PolicyChange:
+    """A version of a user, role, certificate revocation or retention rule. It holds no secret.
+
+    Attributes:
+        commit_ts: The commit that wrote it.
+        epoch: The epoch of the cluster that made this commit.
+        namespace: The namespace of a retention rule. Otherwise empty.
+        key: Its stored name, such as `user/ada`.
+        value: Its stored JSON, or empty if it was deleted.
+    """
+
+    commit_ts: int
+    epoch: int
+    namespace: str
+    key: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
 class ErasureExport:
     """All erasures of a cluster with `after < commit_ts <= through`.
 
@@ -61,6 +80,9 @@ class ErasureExport:
         through: The cluster's last commit.
         exported_at: When `through` was read, by the leader's clock.
         erasures: The erasures, in commit order.
+        policy_changes: The changes of access and of retention rules in that range, in commit order.
+            None if they are unknown: the caller may not take backups, or a release before 0.17.0
+            made the export.
     """
 
     cluster_id: str
@@ -70,3 +92,9 @@ class ErasureExport:
     through: int
     exported_at: datetime
     erasures: tuple[ErasureRecord, ...]
+    policy_changes: tuple[PolicyChange, ...] | None = None
+
+    @property
+    def record_count(self) -> int:
+        """The number of erasures and policy changes."""
+        return len(self.erasures) + len(self.policy_changes or ())

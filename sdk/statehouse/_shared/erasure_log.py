@@ -4,6 +4,9 @@ The log is a set of exports, each one line of JSON with all erasures in a range 
 may overlap, and may come from several clusters. A file holds them all. In an object store, each is
 an object under the log's URL, so a writer never reads and two writers never conflict.
 
+An export may also have the `policy_changes` of its range. Releases before 0.17.0 ignore that field,
+and drop it when they compact. So the ranges with and without it are never joined.
+
 Each line ends with three fields, which 0.4.0 did not write, and ignores:
 
 - `previous`: the checksum of the line that it was appended to in a file, or "".
@@ -29,7 +32,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Final, NamedTuple, TypeVar
 
 import msgspec
 from statehouse_platform import IS_POSIX
@@ -38,7 +41,7 @@ from statehouse_platform.files import lock, sync, sync_directory
 from statehouse._shared import text_files
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import Location, Pipe
-from statehouse._shared.erasure_export import ErasureExport
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
 from statehouse._shared.object_store import ObjectPath
 
 _FORMAT: Final = 1
@@ -53,9 +56,10 @@ _FLAG_FROM_END: Final = len(b"0}\n")
 _SPARE_LINES_MAX: Final = 1000
 """A file is compacted if that saves more lines than this, which a follower adds in 17 hours."""
 _JOINED_ERASURES_MAX: Final = 1000
-"""No export is joined to a line with this many erasures, so reading a line takes little memory."""
+"""No export is joined to a line with this many records, so reading a line takes little memory."""
 
 Warn = Callable[[str], None]
+_Record = TypeVar("_Record", ErasureRecord, PolicyChange)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,7 @@ class Summary(NamedTuple):
     """The result of checking a file."""
 
     ranges: list[ErasureExport]
-    """The commits that its lines with a checksum cover, as exports without their erasures."""
+    """The commits that its lines with a checksum cover, as exports without their records."""
     needs_compaction: bool
 
 
@@ -92,17 +96,19 @@ def _fields_of(export: ErasureExport) -> bytes:
             del erasure["login"], erasure["actor"]
         if not erasure["erasable"]:
             del erasure["erasable"]
+    if export.policy_changes is None:
+        del document["policy_changes"]
     return msgspec.json.encode(document)[1:-1]
 
 
 def with_end_marker(export: ErasureExport) -> list[ErasureExport]:
     """Return what to write for an export to a log in which nothing can be overwritten.
 
-    Erasures are followed by an export of no commits. If they get lost, that leaves a gap.
+    Records are followed by an export of no commits. If they get lost, that leaves a gap.
     """
-    if not export.erasures:
+    if not export.record_count:
         return [export]
-    return [export, replace(export, after=export.through, erasures=())]
+    return [export, _starting_after(export, export.through)]
 
 
 def append(log: Path | ObjectPath, export: ErasureExport, warn: Warn) -> None:
@@ -194,6 +200,11 @@ def covered_through(exports: Iterable[ErasureExport], cluster_id: str, after: in
     return after
 
 
+def with_policy_changes(exports: Iterable[ErasureExport]) -> list[ErasureExport]:
+    """Return the exports that cover access and retention rules too."""
+    return [export for export in exports if export.policy_changes is not None]
+
+
 def _needed_objects(names: Iterable[str]) -> Iterator[str]:
     """Skip the exports that others include, because a follower writes one every minute."""
     matches = filter(None, map(_OBJECT_NAME.fullmatch, names))
@@ -225,34 +236,51 @@ def _is_superseded(export: ErasureExport, ranges: list[ErasureExport]) -> bool:
 
 
 def _ranges_of(exports: Iterable[ErasureExport]) -> list[ErasureExport]:
-    """Return what some exports cover, in few exports without erasures."""
-    return list(_joined(replace(export, erasures=()) for export in exports))
+    """Return what some exports cover, in few exports without records."""
+    return list(_joined(map(_without_records, exports)))
+
+
+def _without_records(export: ErasureExport) -> ErasureExport:
+    return replace(_starting_after(export, export.through), after=export.after)
+
+
+def _starting_after(export: ErasureExport, after: int) -> ErasureExport:
+    erasures = tuple(erasure for erasure in export.erasures if erasure.commit_ts > after)
+    changes = export.policy_changes
+    if changes is not None:
+        changes = tuple(change for change in changes if change.commit_ts > after)
+    return replace(export, after=after, erasures=erasures, policy_changes=changes)
 
 
 def _joined(exports: Iterable[ErasureExport]) -> Iterator[ErasureExport]:
     """Join consecutive exports of a cluster whose ranges touch or overlap. Gaps remain."""
-    growing: dict[str, ErasureExport] = {}
+    growing: dict[tuple[str, bool], ErasureExport] = {}
     for export in exports:
-        last = growing.get(export.cluster_id)
+        series = export.cluster_id, export.policy_changes is None
+        last = growing.get(series)
         if last is not None:
             is_adjacent = last.after <= export.after <= last.through
-            if is_adjacent and len(last.erasures) < _JOINED_ERASURES_MAX:
-                growing[export.cluster_id] = _join(last, export)
+            if is_adjacent and last.record_count < _JOINED_ERASURES_MAX:
+                growing[series] = _join(last, export)
                 continue
             yield last
-        growing[export.cluster_id] = export
+        growing[series] = export
     yield from growing.values()
 
 
 def _join(first: ErasureExport, second: ErasureExport) -> ErasureExport:
-    erasures = first.erasures
-    if second.after == first.through:
-        erasures += second.erasures
-    elif second.erasures:
-        distinct = dict.fromkeys(erasures + second.erasures)
-        erasures = tuple(sorted(distinct, key=lambda erasure: erasure.commit_ts))
+    erasures, changes = _union(first.erasures, second.erasures), first.policy_changes
+    if changes is not None:
+        changes = _union(changes, second.policy_changes or ())
     newest = max(first, second, key=lambda export: (export.through, export.exported_at))
-    return replace(newest, after=first.after, erasures=erasures)
+    return replace(newest, after=first.after, erasures=erasures, policy_changes=changes)
+
+
+def _union(first: tuple[_Record, ...], second: tuple[_Record, ...]) -> tuple[_Record, ...]:
+    """Merge two lists of records that are in commit order."""
+    if not (first and second) or first[-1].commit_ts < second[0].commit_ts:
+        return first + second
+    return tuple(sorted(dict.fromkeys(first + second), key=lambda record: record.commit_ts))
 
 
 def _parse(file: IO[bytes], name: str, warn: Warn) -> Iterator[_Line]:
@@ -456,9 +484,10 @@ def _read_for_append(file: IO[bytes], warn: Warn) -> tuple[list[ErasureExport], 
 
 
 def _without_known(export: ErasureExport, known: list[ErasureExport]) -> ErasureExport:
-    after = min(covered_through(known, export.cluster_id, export.after), export.through)
-    erasures = tuple(erasure for erasure in export.erasures if erasure.commit_ts > after)
-    return replace(export, after=after, erasures=erasures)
+    if export.policy_changes is not None:
+        known = with_policy_changes(known)
+    reached = covered_through(known, export.cluster_id, export.after)
+    return _starting_after(export, min(reached, export.through))
 
 
 def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
@@ -490,7 +519,7 @@ def _write_compacted(old: IO[bytes], draft: Path, warn: Warn) -> None:
             text = encode(export, previous)
             new.write(text)
             previous = sha256(text[: text.rindex(b',"sha256":')]).hexdigest()
-            ranges.append(replace(export, erasures=()))
+            ranges.append(_without_records(export))
         for export in unchecked:
             # They get no checksum now, because that would vouch for what nothing has checked.
             if not _is_superseded(export, ranges):

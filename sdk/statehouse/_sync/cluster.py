@@ -206,7 +206,8 @@ class Cluster(Group):
             after: Return only erasures with a higher commit_ts.
 
         Returns:
-            The erasures, and the range of commits that they cover.
+            The erasures, and the range of commits that they cover. A caller who may take backups
+            also gets the changes of access and of retention rules.
 
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.

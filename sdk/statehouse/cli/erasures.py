@@ -41,6 +41,7 @@ def erasures(settings: Settings, target: str, follow: bool, incremental: bool) -
 
     LOG is a file to append to, or an s3://, gs:// or az:// URL to write objects under. It defaults
     to stdout. The export covers all namespaces, and has names, logins and reasons but no values.
+    For a user who may take backups, it also has the changes of access and of retention rules.
 
     A file is checked, gets the erasures that it lacks, and is compacted if it has grown long.
 
@@ -66,6 +67,11 @@ def _export(settings: Settings, log: Log, *, incremental: bool) -> int:
     else:
         export = settings.client.cluster.export_erasures()
         _write(log, export)
+    if export.policy_changes is None:
+        _warn(
+            "the log gets no revocations or retention rules, so a restore cannot repeat them. That"
+            " needs the permission `operate`, and nodes of 0.17.0 or later"
+        )
     if log is not None:
         _show(settings, log, export, is_unchecked=incremental and isinstance(log, Path))
     return export.through
@@ -92,7 +98,13 @@ def _export_missing(settings: Settings, ranges: list[ErasureExport]) -> ErasureE
         # last. If that is wrong, export everything.
         cluster_id = max(ranges, key=lambda export: export.epoch).cluster_id
         after = erasure_log.covered_through(ranges, cluster_id, 0)
-        if export := _export_after(settings, cluster_id, after):
+        export = _export_after(settings, cluster_id, after)
+        # The lines of an earlier release, or of a user who could only read, lack policy changes.
+        complete = erasure_log.with_policy_changes(ranges)
+        reached = erasure_log.covered_through(complete, cluster_id, 0)
+        if export and export.policy_changes is not None and reached < after:
+            export = _export_after(settings, cluster_id, reached)
+        if export:
             return export
     return settings.client.cluster.export_erasures()
 
@@ -117,7 +129,7 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
         time.sleep(_POLL_S)
         try:
             export = settings.client.cluster.export_erasures(after=after)
-            if export.erasures or last_error or time.monotonic() > written_at_s + _HEARTBEAT_S:
+            if export.record_count or last_error or time.monotonic() > written_at_s + _HEARTBEAT_S:
                 if isinstance(log, Path) and not log.exists():
                     check_at_s = -math.inf  # It was moved away, so the new file lacks the past.
                 _write(log, export)
@@ -128,7 +140,7 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
                         " the log's path instead of using >>, and in a container, mount its"
                         " directory"
                     )
-                if log is not None and (export.erasures or last_error):
+                if log is not None and (export.record_count or last_error):
                     _show(settings, log, export)
                 after, written_at_s, last_error = export.through, time.monotonic(), ""
                 report_error = _report(settings, report_error)

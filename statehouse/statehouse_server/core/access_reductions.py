@@ -27,7 +27,7 @@ def gives_no_access(operation: Operation, current: Access) -> bool:
     if new.deleted:
         return True
     if isinstance(new, Role) and isinstance(old, Role):
-        return _is_covered(new.grants, old.grants)
+        return is_covered(new.grants, old.grants)
     if isinstance(new, User) and isinstance(old, User):
         return _gains_nothing(new, old, current)
     return False
@@ -38,7 +38,7 @@ def _gains_nothing(new: User, old: User, current: Access) -> bool:
         # This includes a new token: the last admin's token can be revoked only once it has one.
         return True
     has_new_tokens = not set(new.tokens) <= set(old.tokens)
-    return not has_new_tokens and _is_covered(_grants_of(new, current), _grants_of(old, current))
+    return not has_new_tokens and is_covered(_grants_of(new, current), _grants_of(old, current))
 
 
 def _grants_of(user: User, current: Access) -> list[Grant]:
@@ -49,7 +49,7 @@ def _grants_of(user: User, current: Access) -> list[Grant]:
     return grants
 
 
-def _is_covered(new_grants: Iterable[Grant], old_grants: Iterable[Grant]) -> bool:
+def is_covered(new_grants: Iterable[Grant], old_grants: Iterable[Grant]) -> bool:
     """Whether the old grants allow everything that the new ones do."""
     distinct_old_grants = set(old_grants)
     for new in set(new_grants) - distinct_old_grants:

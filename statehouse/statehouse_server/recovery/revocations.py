@@ -1,12 +1,13 @@
-"""Keeps credentials revoked when a restore rolls back the commits that revoked them.
+"""Keeps credentials revoked when a restore lacks the commits that revoked them.
 
-Every other later change of access stays undone, because it may be an attacker's. The operator is
-told about each one.
+Rights that were withdrawn after the backup stay withdrawn too. Every other later change of access
+stays undone, because it may be an attacker's. The operator is told about each one.
 """
 
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from msgspec import structs
 from statehouse._shared.suggestions import cluster_command
 
 from statehouse_server.core import access
@@ -14,6 +15,7 @@ from statehouse_server.core.access import ADMIN, AccessRecord, Revocation, Role,
 from statehouse_server.core.model import Rejected
 from statehouse_server.recovery.commits import commit_system_record
 from statehouse_server.recovery.errors import RecoveryError
+from statehouse_server.recovery.rights import withdrawals
 from statehouse_server.storage.state_store import StateStore
 
 Records = Mapping[str, AccessRecord]
@@ -21,36 +23,48 @@ Records = Mapping[str, AccessRecord]
 
 
 def repeat_revocations(
-    store: StateStore, undone: Sequence[AccessRecord], warn: Callable[[str], None]
-) -> None:
-    """Revoke again what the rolled-back changes revoked, and report how access has changed.
+    store: StateStore,
+    rolled_back: Sequence[AccessRecord],
+    logged: Sequence[AccessRecord],
+    warn: Callable[[str], None],
+) -> int:
+    """Revoke again what later changes revoked, and report how access has changed.
 
     Args:
         store: The restored state.
-        undone: The rolled-back versions of users, roles and revocations, oldest first.
+        rolled_back: The backup's later versions of users, roles and revocations, oldest first.
+        logged: Those after the backup, from the erasure log.
         warn: Called with each part of the report.
+
+    Returns:
+        The number of users, roles and revocations that were changed.
     """
-    restored = store.access().records
+    restored, undone = store.access().records, [*rolled_back, *logged]
     revocations = _revocations(restored, undone)
+    withdrawn = withdrawals(restored, logged)
+    changes = _combined(revocations, withdrawn)
     spent_tokens = _spent_bootstrap_tokens(restored, undone)
     admins = [user for user in restored.values() if isinstance(user, User) and user.is_admin]
     if admins:
-        needs_admin = any(_loses_credential(admin, revocations) for admin in admins)
+        needs_admin = any(_loses_credential(admin, changes) for admin in admins)
     else:
         # A cluster without an admin accepts every certificate, and cannot store a revocation.
-        has_deleted_user = any(isinstance(user, User) and user.deleted for user in undone)
+        has_deleted_user = any(map(_is_deleted_user, undone))
         needs_admin = bool(revocations or spent_tokens or has_deleted_user)
 
     # This comes first, because the last admin cannot be removed.
     recovery_admin = _add_recovery_admin(store, admins) if needs_admin else ""
     _mark_as_used(store, spent_tokens)
-    for record in revocations.values():
+    for record in changes.values():
         _commit(store, record, "revoked after the restored commit")
 
     if revocations:
         revoked = [_describe_revoked(restored.get(key), new) for key, new in revocations.items()]
         warn("\n  ".join(["These were revoked after the restored commit, and stay so:", *revoked]))
-    if differences := list(_differences(undone, store.access().records)):
+    if narrowed := [new for new in withdrawn if not _is_deleted_user(changes[_key(new)])]:
+        heading = "These rights were withdrawn after the backup, and stay so:"
+        warn("\n  ".join([heading, *map(_describe_withdrawn, narrowed)]))
+    if differences := list(_differences(undone, restored, store.access().records)):
         heading = (
             "Later changes of access are UNDONE. Repeat your own before other clients can connect:"
         )
@@ -69,6 +83,7 @@ def repeat_revocations(
             "tokens, `statehousectl cert admin`. "
             f"Delete {recovery_admin} once you have access."
         )
+    return len(changes)
 
 
 def _key(record: AccessRecord) -> str:
@@ -100,8 +115,22 @@ def _revocations(restored: Records, undone: Sequence[AccessRecord]) -> dict[str,
     return revocations
 
 
+def _combined(revocations: Records, withdrawn: Sequence[User | Role]) -> dict[str, AccessRecord]:
+    """Return one record for each key. Roles come last, because none is deleted while in use."""
+    changes = dict(revocations)
+    for record in withdrawn:
+        revoked = changes.setdefault(_key(record), record)
+        if isinstance(record, User) and isinstance(revoked, User) and not revoked.deleted:
+            changes[_key(record)] = structs.replace(revoked, roles=record.roles)
+    return changes
+
+
+def _is_deleted_user(record: AccessRecord) -> bool:
+    return isinstance(record, User) and record.deleted
+
+
 def _loses_credential(user: User, revocations: Records) -> bool:
-    """Return whether a user is deleted, or loses a token or all earlier certificates.
+    """Return whether a user is deleted, or loses a role, a token or all earlier certificates.
 
     A revoked serial number does not count, because it is enough to renew that certificate.
     """
@@ -190,8 +219,17 @@ def _describe_revoked(old: AccessRecord | None, new: AccessRecord) -> str:
     return _subject(new)
 
 
-def _differences(undone: Sequence[AccessRecord], current: Records) -> Iterator[str]:
-    """Describe how the new cluster's access differs from that at the end of the backup."""
+def _describe_withdrawn(record: User | Role) -> str:
+    if isinstance(record, User):
+        roles = f"only the role(s) {', '.join(record.roles)}" if record.roles else "no role"
+        return f"{_subject(record)} has {roles}"
+    return f"{_subject(record)} {'is deleted' if record.deleted else 'has fewer grants'}"
+
+
+def _differences(
+    undone: Sequence[AccessRecord], restored: Records, current: Records
+) -> Iterator[str]:
+    """Describe how the new cluster's access differs from the last that is known."""
     if undone and not current:
         # Otherwise "user ada does not exist" would suggest that her certificate is rejected.
         yield "access control is off again: any client certificate may read, write and erase"
@@ -208,8 +246,10 @@ def _differences(undone: Sequence[AccessRecord], current: Records) -> Iterator[s
             yield f"{subject} exists again"
         elif isinstance(record, User) and isinstance(latest, User):
             yield from _user_differences(latest, record)
-        else:
+        elif record == restored.get(key):
             yield f"{subject} has its earlier grants and quota again"
+        else:
+            yield f"{subject} lacks its later grants or quota"
 
 
 def _user_differences(in_backup: User, current: User) -> Iterator[str]:

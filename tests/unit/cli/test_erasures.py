@@ -297,3 +297,18 @@ def test_no_erased_value_is_restored_after_killed_compactions(ctl, client, tmp_p
     with Statehouse(str(data), namespace=client.namespace) as restored:
         assert restored.get("bystander", "message") == "private"
         assert [restored.get(agent, "message") for agent in agents] == [None] * 6
+
+
+def test_a_log_of_an_earlier_release_gets_the_rules_that_it_lacks_once(ctl, client, tmp_path):
+    log = tmp_path / "log"
+    erase(client, "a")
+    client.retention.set(agents="case-7/")
+    old = replace(client.cluster.export_erasures(), policy_changes=None)
+    erasure_log.append(log, old, pytest.fail)
+    for _ in range(2):
+        assert ctl("erasures", log).code == 0
+        assert log.read_text().count("case-7/") == 1
+    erasure_log.compact(log, pytest.fail)
+    (complete,) = erasure_log.with_policy_changes(erasure_log.read(log, pytest.fail))
+    assert (complete.after, complete.erasures) == (0, old.erasures)
+    assert "case-7/" in complete.policy_changes[-1].key
