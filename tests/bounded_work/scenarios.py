@@ -122,6 +122,7 @@ OTHER_READS = {
     "history.PreviewRule names": NAMESPACE
     | {"rule": {"key_prefix": "many", "versions": 1, "whole_names": True}, "names_only": True},
     "history.ListErasures": {},
+    "history.ListErasures with policy changes": {"with_policy_changes": True},
     "history.Verify": {},
     "history.Verify the tail": {"after": EARLY},
     "access.ListAccess": {},
