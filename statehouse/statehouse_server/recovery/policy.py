@@ -7,18 +7,24 @@ undo what that rule has trimmed. revocations.py does the same for access.
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
+from typing import Final
 
+from msgspec import structs
 from statehouse._shared.erasure_export import ErasureExport, PolicyChange
 from statehouse._shared.erasure_log import covered_through, with_policy_changes
 
 from statehouse_server.core import access, system_records
 from statehouse_server.core.access import AccessRecord
+from statehouse_server.core.apply.retention.policy import by_precedence, rule_for
+from statehouse_server.core.feature_levels import WHOLE_NAMES_LEVEL
 from statehouse_server.core.model import Kind, Rejected
 from statehouse_server.core.system_records import Rule
 from statehouse_server.recovery.commits import commit_system_record
 from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.revocations import repeat_revocations
 from statehouse_server.storage.state_store import StateStore
+
+_UNUSED_CHARACTER: Final = "\U0010ffff"
 
 _Scope = tuple[str, str]
 """The agent prefix and the key prefix of a rule."""
@@ -96,17 +102,20 @@ def repeat_policy(
     access_count = repeat_revocations(store, undone, later.access, warn)
     repeated: dict[tuple[str, _Scope], Rule] = {}
     trimming: dict[tuple[str, _Scope], Rule] = {}
-    for namespace, change in later.rules if keep_rules else ():
+    for namespace, logged in later.rules if keep_rules else ():
+        change, name = logged, (namespace, _scope(logged))
+        if store.head.level < WHOLE_NAMES_LEVEL:  # The backup is from before an upgrade.
+            change = structs.replace(logged, whole_names=False)
         with store.view() as view:
             before = list(view.rules(namespace))
         after = [rule for rule in before if _scope(rule) != _scope(change)]
         after += [] if change.deleted else [change]
-        trimming.pop((namespace, _scope(change)), None)
+        trimming.pop(name, None)
         if _trims_more(before, after, change):
-            trimming[namespace, _scope(change)] = change
+            trimming[name] = logged
         elif set(after) != set(before):
             _commit(store, namespace, change)
-            repeated[namespace, _scope(change)] = change
+            repeated[name] = change
     return RepeatedPolicy(later.is_complete, access_count, _listed(repeated), _listed(trimming))
 
 
@@ -120,21 +129,19 @@ def _listed(rules: dict[tuple[str, _Scope], Rule]) -> list[tuple[str, Rule]]:
 
 def _trims_more(before: Sequence[Rule], after: Sequence[Rule], change: Rule) -> bool:
     """Whether any key keeps less after the change. Only the rules' prefixes tell keys apart."""
+    before, after = by_precedence(before), by_precedence(after)
     agents = _samples(change.agent_prefix, (rule.agent_prefix for rule in before))
     keys = _samples(change.key_prefix, (rule.key_prefix for rule in before))
     return any(
-        _keeps_less(_rule_for(after, *names), _rule_for(before, *names))
+        _keeps_less(rule_for(after, *names), rule_for(before, *names))
         for names in product(agents, keys)
     )
 
 
 def _samples(prefix: str, others: Iterable[str]) -> set[str]:
-    return {prefix, *(other for other in others if other.startswith(prefix))}
-
-
-def _rule_for(rules: Sequence[Rule], agent_id: str, key: str) -> Rule | None:
-    rules = sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))
-    return next((rule for rule in rules if rule.applies_to(agent_id, key)), None)
+    """Return each prefix within this one, as a whole name and as the start of a longer one."""
+    prefixes = {prefix, *(other for other in others if other.startswith(prefix))}
+    return prefixes | {name + _UNUSED_CHARACTER for name in prefixes}
 
 
 def _keeps_less(new: Rule | None, old: Rule | None) -> bool:
