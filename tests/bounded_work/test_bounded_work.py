@@ -44,6 +44,7 @@ BUDGETS = {
     "_LARGE_TABLE_BATCH_ROWS": 2,
     "_PAGE_ROWS": 8,
     "_PAGE_PATHS": 8,
+    "_BYTES_PER_PAUSE": 4096,
     "_BYTES_MAX": 8192,  # What a replay reads ahead.
 }
 

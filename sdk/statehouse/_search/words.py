@@ -6,7 +6,7 @@ import weakref
 from itertools import count
 from typing import Final
 
-from statehouse._shared.substrings import SubstringIndex
+from statehouse._search.substrings import SubstringIndex
 from statehouse._shared.words import CREATE_TEXTS, normalize, substring_score, terms_of
 from statehouse.errors import StatehouseError
 

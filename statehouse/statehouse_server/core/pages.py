@@ -49,9 +49,16 @@ class PageRow(Struct, frozen=True, gc=False):
     def of(cls, agent: bytes, record: Record) -> "PageRow":
         """Converts a record of the agent with this row key."""
         key, value = record.key, record.value
-        content = record.kind, bytes(value), attachment_of(value)
-        written = record.version, record.commit_ts, record.committed_at_us
-        return cls(agent + terminated(key), key, *content, *written)
+        return cls(
+            agent + terminated(key),
+            key,
+            record.kind,
+            value[:],  # Plain bytes.
+            attachment_of(value),
+            record.version,
+            record.commit_ts,
+            record.committed_at_us,
+        )
 
     @property
     def stored_bytes(self) -> int:
@@ -80,7 +87,9 @@ class Page:
     def __init__(self, rows: list[PageRow]) -> None:
         self.rows = rows
         self.row_keys = [row.row_key for row in rows]
-        self.stored_bytes = sum([row.stored_bytes for row in rows])
+        self.stored_bytes = sum(
+            [len(row.key) + len(row.value) + len(row.attachment) for row in rows]
+        )
         overhead_bytes = _PAGE_OVERHEAD_BYTES + _ROW_OVERHEAD_BYTES * len(rows)
         self.size_bytes = overhead_bytes + self.stored_bytes + sum(map(len, self.row_keys))
         """An estimate of its memory, with all that was derived from it."""

@@ -6,7 +6,7 @@ A position is a row key, and a read continues after it. Only the start of a scop
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final
 
 from statehouse_server.core.keys import (
@@ -34,6 +34,8 @@ _PAGE_BYTES: Final = 512 * 1024
 """A page ends with the row that reaches either."""
 _PAGE_PATHS: Final = 64
 """Each path takes a seek, and a write drops their page."""
+_BYTES_PER_PAUSE: Final = 32 * 1024
+"""The read of the records pauses by their number."""
 _POOL_SHARE: Final = 0.75
 """What one read may fill. A larger scope keeps its first pages, instead of evicting them itself."""
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
@@ -171,16 +173,21 @@ class PageReader:
     ) -> Generator[Pause, None, tuple[Page, Extent]]:
         kept: list[PageRow] = []
         size_bytes, rows_max = 0, _PAGE_PATHS if scope.delimiter else _PAGE_ROWS
+        pause_at_bytes = _BYTES_PER_PAUSE
         for row in rows:
-            if row is not None:
-                if row.row_key > end:
-                    break
-                kept.append(row)
-                size_bytes += len(row.value) + len(row.attachment)
-                if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
-                    end = _position(scope, *names(row.row_key)[1:])
-                    break
-            yield None
+            if row is None:
+                yield None
+                continue
+            if row.row_key > end:
+                break
+            kept.append(row)
+            size_bytes += len(row.value) + len(row.attachment)
+            if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
+                end = _position(scope, *names(row.row_key)[1:])
+                break
+            if size_bytes >= pause_at_bytes or scope.delimiter:
+                pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
+                yield None
         self.disk_rows += len(kept)
         return Page(kept), Extent(start, end, False, self._has_read_forks)
 
@@ -227,14 +234,13 @@ class PageReader:
             is_live = record is not None and record.kind != _TOMBSTONE
             yield PageRow.of(agent, record) if record and is_live else None
 
-    def _records_of(self, scan: AgentScan) -> Iterator[Record | Pause]:
+    def _records_of(self, scan: AgentScan) -> Iterable[Record | Pause]:
         (namespace, agent_id, prefix, *_), after = scan
         if scan.scope.is_whole_key:
-            if after < prefix:
-                yield self._records.get(namespace, agent_id, prefix, self._at)
-            return
+            is_passed = after >= prefix
+            return [] if is_passed else [self._records.get(namespace, agent_id, prefix, self._at)]
         entries = self._records.live(namespace, agent_id, PrefixScan(prefix, after), self._at)
-        yield from read_in_bulk(self._rows, self._records, entries)
+        return read_in_bulk(self._rows, self._records, entries)
 
     def _paths_of(self, scan: AgentScan) -> Iterator[str | Pause]:
         scope, after = scan

@@ -84,7 +84,7 @@ class _Search:
             return False
         index = yield from words_of(page, conditions.only_items)
         verdicts = yield from conditions.test(span)
-        if verdicts.untested or -1 in index.lengths[span.indexes.start : span.indexes.stop]:
+        if verdicts.untested or any(row in span.indexes for row in index.unindexed):
             return False
         passed = set(verdicts.passed) if conditions.has_conditions else None
         rows_by_term = []
@@ -92,7 +92,7 @@ class _Search:
             rows_by_term.append(index.rows_with(phrase))
             yield None
         for substring in self._substrings:
-            rows_by_term.append(sorted(index.substrings.find(substring)))
+            rows_by_term.append(index.rows_with_substring(substring))
             yield None
         for agent, start, stop in _agents_in(page, span.indexes):
             if agent != self._agent:

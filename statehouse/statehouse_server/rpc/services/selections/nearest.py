@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from statehouse._shared.cosines import Query
 
 _BATCH_BYTES: Final = 192 * 1024
-"""Vectors are scored when so many bytes of them wait, or `_BATCH_RECORDS` records."""
+"""About so many bytes of vectors are scored at a time, or `_BATCH_RECORDS` records."""
 _BATCH_RECORDS: Final = 256
 _GROUPS_MAX: Final = 8
 """Groups of unranked keys in a response."""
@@ -77,7 +77,7 @@ class _Ranking:
         self._totals = NearestResponse()
         self._groups: dict[tuple[str, int, bool], UnrankedKeys] = {}
         self._waiting_keys: list[bytes] = []
-        self._waiting_vectors: list[Any] = []
+        self._waiting_vectors: list[bytes] = []
         self._waiting_bytes = 0
 
     def add(self, span: Span) -> Steps:
@@ -89,14 +89,17 @@ class _Ranking:
         if not self._usable.issuperset([place[0] for place in picked(places, span.indexes)]):
             self._note_unusable(span, places, set(candidates))
             candidates = [n for n in candidates if places[n][0] in self._usable]
-        for index in candidates:
-            _, start, end = places[index]
-            self._waiting_keys.append(rows[index].row_key)
-            self._waiting_vectors.append(memoryview(rows[index].attachment)[start:end])
-            self._waiting_bytes += len(rows[index].attachment)
-            if self._waiting_bytes >= _BATCH_BYTES or len(self._waiting_keys) == _BATCH_RECORDS:
+        step = _BATCH_BYTES * len(rows) // page.stored_bytes + 1
+        for first in range(0, len(candidates), step):
+            some = candidates[first : first + step]
+            pairs = zip(picked(rows, some), picked(places, some), strict=True)
+            vectors = [row.attachment[start:end] for row, (_, start, end) in pairs]
+            self._waiting_keys += picked(page.row_keys, some)
+            self._waiting_vectors += vectors
+            self._waiting_bytes += sum(map(len, vectors))
+            if 2 * self._waiting_bytes >= _BATCH_BYTES or len(self._waiting_keys) >= _BATCH_RECORDS:
                 self._score()
-                yield None
+            yield None
         yield None
 
     def parts(self) -> Iterator[Part]:

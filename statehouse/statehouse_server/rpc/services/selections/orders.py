@@ -20,6 +20,7 @@ from statehouse_server.rpc.services.selections.source import Best, Hit, Part, So
 _PAGES_BEFORE_WINDOWS: Final = 128
 """Unless the pool has an agent's rows in so few pages, those written last are tried first."""
 _WINDOW_GROWTH: Final = 4
+_WINDOW_PART_BYTES: Final = 64 * 1024
 _RANK_BYTES: Final = 100
 _PATHS_PER_PART: Final = 64
 
@@ -96,10 +97,10 @@ class _Newest:
         size = self._wanted * (_WINDOW_GROWTH if self._source.filter.has_conditions else 1)
         while size <= limits.GET_MANY_KEYS_MAX:
             best, count, oldest = Best(self._wanted), 0, (0, b"")
-            for row in self._recent_rows(scope, size):
-                if row is not None:
-                    count, oldest = count + 1, (-row.committed_at_us, row.row_key)
-                    yield from self.add(Span(Page([row]), range(1)), best)
+            for rows in self._recent_rows(scope, size):
+                if rows:
+                    count, oldest = count + len(rows), (-rows[-1].committed_at_us, rows[-1].row_key)
+                    yield from self.add(Span(Page(rows), range(len(rows))), best)
                 yield None
             ranks = best.sorted()
             if count < size or (len(ranks) == self._wanted and ranks[-1][:2] <= oldest):
@@ -110,13 +111,20 @@ class _Newest:
             size *= _WINDOW_GROWTH
         return False
 
-    def _recent_rows(self, scope: Scope, limit: int) -> Iterator[PageRow | Pause]:
+    def _recent_rows(self, scope: Scope, limit: int) -> Iterator[list[PageRow] | Pause]:
+        rows, size_bytes = [], 0
         source, agent = self._source, agent_key(scope.namespace, scope.agent_id)
         yield from source.view.verify_agent(scope.namespace, scope.agent_id)
         for record in source.view.recent_keys(*scope[:3], source.at, limit):
-            source.window_rows += record is not None
-            is_live = record is not None and record.kind != Kind.TOMBSTONE
-            yield PageRow.of(agent, record) if record and is_live else None
+            if record is not None and record.kind != Kind.TOMBSTONE:
+                rows.append(row := PageRow.of(agent, record))
+                source.window_rows += 1
+                size_bytes += row.stored_bytes + _RANK_BYTES
+            if size_bytes >= _WINDOW_PART_BYTES:
+                yield rows
+                rows, size_bytes = [], 0
+            yield None
+        yield rows
 
 
 def by_field(source: Source) -> Iterator[Part]:

@@ -1,14 +1,17 @@
 """The index of the words of one page. SQLite splits and stems them, as in the client's index."""
 
 import sqlite3
-from collections import Counter
+from array import array
+from bisect import bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from sys import getsizeof
 from typing import Final
 
+import msgspec
 from statehouse._shared import store_items, words
 from statehouse._shared.conditions import as_fields
-from statehouse._shared.substrings import SubstringIndex
 
 from statehouse_server.core import limits
 from statehouse_server.core.pages import Page, PageRow
@@ -18,10 +21,50 @@ from statehouse_server.rpc.services.selections.filters import UNREADABLE, value_
 Phrase = list[bytes]
 """The stems of a query's word. It has several if SQLite splits it, as at Devanagari's vowels."""
 
-_STEMS_PER_STEP: Final = 64
-_STEM_BYTES: Final = 260
-"""The measured memory of a stem's entry, apart from its contents."""
+_TERMS_PER_STEP: Final = 128
+_OVERHEAD_BYTES: Final = 1500
 _INSERT: Final = "INSERT INTO texts(rowid, text) VALUES (?, ?)"
+_STEMS: Final = (
+    "SELECT CAST(term AS BLOB), group_concat(doc), group_concat(offset) FROM stems GROUP BY term"
+)
+_decode_numbers = msgspec.json.Decoder(list[int]).decode
+
+
+class _Postings:
+    """Numbers for each of many terms, in a tenth of the memory of a dictionary of lists."""
+
+    def __init__(self) -> None:
+        self._terms = bytearray(b" ")
+        """Each is followed by a space."""
+        self._term_starts = array("I", [1])
+        self._numbers = array("I")
+        self._number_starts = array("I", [0])
+
+    @property
+    def size_bytes(self) -> int:
+        parts = self._terms, self._term_starts, self._numbers, self._number_starts
+        return sum(map(getsizeof, parts))
+
+    def add(self, term: bytes, numbers: Iterable[int]) -> None:
+        self._terms += term + b" "
+        self._term_starts.append(len(self._terms))
+        self._numbers.extend(numbers)
+        self._number_starts.append(len(self._numbers))
+
+    def of(self, term: bytes) -> Sequence[int]:
+        start = self._terms.find(b" " + term + b" ")
+        return () if start < 0 else self._numbers_of(bisect_right(self._term_starts, start + 1))
+
+    def containing(self, part: bytes) -> Iterator[Sequence[int]]:
+        """Yields the numbers of each term that contains these bytes, which have no space."""
+        start = 0
+        while (position := self._terms.find(part, start)) >= 0:
+            following = bisect_right(self._term_starts, position)
+            yield self._numbers_of(following)
+            start = self._term_starts[following]
+
+    def _numbers_of(self, following: int) -> Sequence[int]:
+        return self._numbers[self._number_starts[following - 1] : self._number_starts[following]]
 
 
 class PageWords:
@@ -30,52 +73,65 @@ class PageWords:
     def __init__(self) -> None:
         self.lengths: list[int | None] = []
         """The number of words in each row. None if it has no text."""
-        self.substrings = SubstringIndex()
-        self._occurrences: dict[bytes, tuple[str, str]] = {}
-        """By stem: a character for the row of each occurrence, and their places, with commas."""
-        self.size_bytes = 0
+        self.unindexed: list[int] = []
+        """The rows that are too large, or unreadable."""
+        self._rows_by_stem = _Postings()
+        self._places_by_stem = _Postings()
+        self._rows_by_token = _Postings()
+
+    @property
+    def size_bytes(self) -> int:
+        indexes = self._rows_by_stem, self._places_by_stem, self._rows_by_token
+        return _OVERHEAD_BYTES + 40 * len(self.lengths) + sum(each.size_bytes for each in indexes)
+
+    def rows_with_substring(self, substring: str) -> list[int]:
+        return sorted(set().union(*self._rows_by_token.containing(substring.encode())))
 
     def rows_with(self, phrase: Phrase) -> list[int]:
         """Returns the row of each occurrence, in ascending order."""
         if len(phrase) == 1:
-            rows, _ = self._occurrences.get(phrase[0], ("", ""))
-            return sorted([ord(row) - 1 for row in rows])
-        starts: set[tuple[str, int]] = set()
+            return sorted(self._rows_by_stem.of(phrase[0]))
+        starts: set[tuple[int, int]] = set()
         for number, stem in enumerate(phrase):
-            if stem not in self._occurrences:
-                return []
-            rows, places = self._occurrences[stem]
-            pairs = zip(rows, places.split(","), strict=True)
-            shifted = {(row, int(place) - number) for row, place in pairs}
-            starts = starts & shifted if number else shifted
-            if not starts:
+            pairs = zip(self._rows_by_stem.of(stem), self._places_by_stem.of(stem), strict=True)
+            shifted = {(row, place - number) for row, place in pairs}
+            if not (starts := starts & shifted if number else shifted):
                 break
-        return sorted([ord(row) - 1 for row, _ in starts])
+        return sorted([row for row, _ in starts])
 
-    def read(self, rows: Sequence[PageRow], only_items: bool) -> Generator[Pause, None, None]:
-        """Indexes the rows. One that is too large, or unreadable, gets the length -1."""
+    def read(self, rows: Sequence[PageRow], only_items: bool) -> Iterator[Pause]:
+        """Builds the index."""
+        rows_by_token = defaultdict[str, list[int]](list)
         with _tokenizer() as database:
             for index, row in enumerate(rows):
                 text = _text_of(row, only_items)
-                self.lengths.append(None if text is None else 0 if isinstance(text, str) else -1)
+                self.lengths.append(None if text is None else 0)
                 if isinstance(text, str):
-                    database.execute(_INSERT, (index + 1, text := words.normalize(text)))
-                    self.substrings.add(index, text)
+                    database.execute(_INSERT, (index, text := words.normalize(text)))
+                    for token in set(text.split()):
+                        rows_by_token[token].append(index)
+                elif text is UNREADABLE:
+                    self.unindexed.append(index)
                 yield None
             database.commit()
-            stems = database.execute(
-                "SELECT CAST(term AS BLOB), group_concat(char(doc), ''), group_concat(offset)"
-                " FROM stems GROUP BY term"
-            )
-            counts = Counter[str]()
-            while batch := stems.fetchmany(_STEMS_PER_STEP):
-                self._occurrences.update({stem: (rows, places) for stem, rows, places in batch})
-                self.size_bytes += sum(_STEM_BYTES + len(s) + 2 * len(p) for s, _, p in batch)
-                counts.update("".join([rows for _, rows, _ in batch]))
+            yield from self._read_stems(database.execute(_STEMS))
+        for count, (token, indexes) in enumerate(rows_by_token.items(), 1):
+            self._rows_by_token.add(token.encode(), indexes)
+            if count % _TERMS_PER_STEP == 0:
                 yield None
-        for character, count in counts.items():
-            self.lengths[ord(character) - 1] = count
-        self.size_bytes += self.substrings.size_bytes + 40 * len(rows)
+
+    def _read_stems(self, stems: sqlite3.Cursor) -> Iterator[Pause]:
+        lengths = Counter[int]()
+        while batch := stems.fetchmany(_TERMS_PER_STEP):
+            occurrences = []
+            for stem, rows, places in batch:
+                occurrences += (indexes := _decode_numbers(f"[{rows}]"))
+                self._rows_by_stem.add(stem, indexes)
+                self._places_by_stem.add(stem, _decode_numbers(f"[{places}]"))
+            lengths.update(occurrences)
+            yield None
+        for index, length in lengths.items():
+            self.lengths[index] = length
 
 
 def words_of(page: Page, only_items: bool) -> Generator[Pause, None, PageWords]:

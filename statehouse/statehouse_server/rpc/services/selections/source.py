@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from statehouse_proto.v2 import state_pb2
 
-from statehouse_server.core.keys import names
+from statehouse_server.core.keys import agent_key, last_name, names
 from statehouse_server.core.pages import AgentScan, Scope, Span
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.auth.authorization import Caller
@@ -80,10 +80,13 @@ class Source:
 
     def add_names(self, message: Any, row_keys: Iterable[bytes]) -> None:
         """Adds to the `keys` of a message, and across agents also to its `agent_ids`."""
+        if not self.scope.is_agent_prefix:
+            agent_bytes = len(agent_key(*self.scope[:2]))
+            message.keys.extend([last_name(row_key, agent_bytes) for row_key in row_keys])
+            return
         for _, agent_id, key in map(names, row_keys):
+            message.agent_ids.append(agent_id)
             message.keys.append(key)
-            if self.scope.is_agent_prefix:
-                message.agent_ids.append(agent_id)
 
 
 class Best:
