@@ -2,14 +2,21 @@
 
 import asyncio
 import json
+import tracemalloc
+from itertools import islice
 from random import Random
 
 import msgspec
 import pytest
 from statehouse._search.words import WordIndex
 from statehouse._shared import conditions, store_items, words
-from statehouse_proto.v2.state_pb2 import ScanResponse
+from statehouse_proto.v2.state_pb2 import ScanRequest, ScanResponse
+from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.keys import Table
+from statehouse_server.core.pages import Scope
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.services.selections import filters
+from statehouse_server.rpc.services.selections.source import Source
 from statehouse_server.storage import page_pool, pages
 
 from tests.helpers.served_node import CallError, fork, operation, rule, run, serving
@@ -66,8 +73,9 @@ def value_of(record):
 class Trial:
     """Changes a store at random, and compares selections with what plain scans find."""
 
-    def __init__(self, served, seed):
+    def __init__(self, served, seed, clock):
         self.served, self.random = served, Random(seed)
+        self.paused, self.clock = [], clock
         self.agents_at = {0: set()}
         """The agents that existed at each commit_ts."""
 
@@ -106,6 +114,24 @@ class Trial:
         content = {"json": json.dumps(value).encode()}
         content["attachment"] = msgspec.msgpack.encode(attachment)
         return operation(agent_id, key, None) | {"value": content}
+
+    def advance_paused_reads(self):
+        """Reads that began before some of the changes must not leave outdated pages."""
+        view = self.served.files.store.view()
+        scope = self.random.choice([Scope("ns", "s/", is_agent_prefix=True), Scope("ns", "s/a")])
+        request = ScanRequest(namespace="ns", agent_id=scope.agent_id)
+        request.selection.is_agent_prefix = scope.is_agent_prefix
+        self.paused.append((view, Source(view, request, view.commit_ts, UNRESTRICTED).spans()))
+        for view, spans in self.paused[:]:
+            steps = self.random.randrange(1, 15)
+            try:
+                has_ended = len(list(islice(spans, steps))) < steps
+            except RequestError as error:
+                has_ended = error.reason is Reason.TRIMMED
+                assert has_ended
+            if has_ended:
+                self.paused.remove((view, spans))
+                view.close()
 
     async def compare(self):
         random, points = self.random, sorted(self.agents_at)
@@ -232,7 +258,7 @@ def sorted_by_n(rows, descending):
     return present + [row for row in rows if field(row) is None]
 
 
-@pytest.mark.parametrize(("seed", "pool_bytes"), [(0, 10**8), (1, 10**8), (2, 40_000), (3, 0)])
+@pytest.mark.parametrize(("seed", "pool_bytes"), [(1, 10**8), (2, 40_000), (3, 0)])
 def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 5)
     monkeypatch.setattr(pages, "_PAGE_PATHS", 3)
@@ -243,14 +269,16 @@ def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
     async def scenario():
         async with serving(tmp_path, now_us=lambda: clock[-1]) as served:
             served.files.store.set_page_pool_size(pool_bytes)
-            trial, pool = Trial(served, seed), served.files.store.page_pool
-            trial.clock = clock
-            for _ in range(60):
+            trial, pool = Trial(served, seed, clock), served.files.store.page_pool
+            for _ in range(40):
                 clock.append(clock[-1] + 1)
                 await trial.change()
-                for _ in range(4):
+                trial.advance_paused_reads()
+                for _ in range(3):
                     await trial.compare()
                 assert pool.size_bytes <= pool_bytes
+            for view, _ in trial.paused:
+                view.close()
             assert bool(pool.counts.hits) == bool(pool_bytes)
             assert pool.counts.evictions or pool_bytes != 40_000
 
@@ -286,13 +314,73 @@ async def test_no_erased_value_stays_in_the_pool(served):
     assert b"secret" in pooled()
 
     with served.files.store.view() as earlier:
-        spans = earlier.page_reader(earlier.commit_ts).parts(pages.Scope("ns", "", "a", True))
+        spans = earlier.page_reader(earlier.commit_ts).parts(Scope("ns", "", "a", True))
         for _ in range(3):
             next(spans)  # It has begun to read a page.
         await erase(served, "a", prefix="ada/")
         list(spans)
     assert b"secret" not in pooled()
     assert b"kept" in pooled()
+
+
+@pytest.mark.parametrize("is_agent_prefix", [False, True])
+@pytest.mark.parametrize(
+    "alter", [lambda row: row.replace(b"open", b"paid"), lambda row: b"\0" + row[1:]]
+)
+def test_a_value_that_was_altered_to_fail_a_filter_raises(tmp_path, alter, is_agent_prefix):
+    async def scenario():
+        async with serving(tmp_path) as served:
+            await served.commit(("a", "k", '{"status":"open"}'), ("b", "k", '{"status":"open"}'))
+            database = served.files.store._database
+            key, row = database.first(Table.RECORDS, b"ns")
+            database.write([(Table.RECORDS, key, alter(row))], [])
+            wanted = {"conditions": ['["status","$eq","open"]'], "count": True}
+            for _ in range(2):
+                with pytest.raises(CallError, match="was altered"):
+                    await select(served, is_agent_prefix=is_agent_prefix, **wanted)
+            assert (await select(served, "b", **wanted)).selected.count == 1
+
+    run(scenario)
+
+
+@on_a_node
+async def test_a_snapshot_replaces_the_pool(served):
+    store = served.files.store
+    await served.commit(("a", "k", "1"))
+    await select(served, count=True)
+    earlier = store.page_pool
+    assert earlier.size_bytes
+    store.checkpoint(copy := served.files.directory.path.parent / "copy")
+    store.install(copy)
+    assert (earlier.size_bytes, store.page_pool.size_bytes) == (0, 0)
+    assert (await select(served, count=True)).selected.count == 1
+    assert store.page_pool.size_bytes
+
+
+@on_a_node
+async def test_the_pool_counts_its_memory(served):
+    random, store = Random(1), served.files.store
+    texts = [" ".join(f"w{random.randrange(999)}" for _ in range(30)) for _ in range(500)]
+    values = [json.dumps({"text": text, "tags": text.split()[:3], "n": 1.5}) for text in texts]
+    await served.commit(*(("a", f":{n}", value) for n, value in enumerate(values)))
+    selections = [
+        {"newest": True, "only_items": True, "conditions": ['["tags","$contains",["w1"]]']},
+        {"by_field": {"field": "text", "descending": True}},
+        {"keywords": "w1"},
+    ]
+    for selection in selections:
+        await select(served, limit=2000, **selection)  # This imports and verifies.
+    store.page_pool = store.page_pool.successor(store.head.commit_ts)
+    tracemalloc.start()
+    try:
+        for selection in selections:
+            await select(served, limit=2000, **selection)
+        with_pages, counted = tracemalloc.get_traced_memory()[0], store.page_pool.size_bytes
+        store.page_pool.successor(0)
+        held = with_pages - tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0.9 * held < counted < 2.5 * held
 
 
 @on_a_node

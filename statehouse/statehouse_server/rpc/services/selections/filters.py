@@ -21,8 +21,8 @@ _JSON, _BYTES = Kind.JSON.value, Kind.BYTES.value
 _DECODE_ERRORS: Final = (msgspec.MsgspecError, ValueError, RecursionError)
 _PLAIN_FIELD: Final = re.compile(r"[\w .-]{1,100}", re.ASCII)
 """msgspec overlooks a name that the JSON text escapes."""
-_DECODED_BYTES_PER_BYTE: Final = 30
-"""The most memory that lists and objects take, as a multiple of their JSON text."""
+_BYTES_BY_MARK: Final = {b"[": 90, b"{": 190, b",": 60, b":": 60}
+"""The memory of the decoded object that each of these stands for in JSON."""
 
 _OPERAND_BYTES_PER_STEP: Final = 64 * 1024
 """The conditions' length times the rows that are tested without a pause."""
@@ -81,15 +81,15 @@ def _decoder_of(field: str) -> Callable[[bytes], Any]:
 
 
 def _size_bytes(field: str, rows: Sequence[PageRow], values: list[Any]) -> int:
-    kinds = set(map(type, values))
-    if list not in kinds and dict not in kinds:
-        return getsizeof(field) + 8 * len(values) + sum(map(getsizeof, values))
-    texts = map(msgspec.json.encode, (value for value in values if value is not UNREADABLE))
+    size_bytes = getsizeof(field) + 8 * len(values)
+    if {list, dict}.isdisjoint(map(type, values)):
+        return size_bytes + sum(map(getsizeof, values))
     try:
-        text_bytes = sum([len(text) if b"," in text else len(text) // 8 + 8 for text in texts])
+        text = msgspec.json.encode([value for value in values if value is not UNREADABLE])
     except RecursionError:
-        text_bytes = sum(len(row.value) for row in rows)
-    return getsizeof(field) + _DECODED_BYTES_PER_BYTE * text_bytes
+        text = b"".join([row.value for row in rows])
+    parts = sum(text.count(mark) * part_bytes for mark, part_bytes in _BYTES_BY_MARK.items())
+    return size_bytes + 2 * len(text) + parts
 
 
 _IS_ITEM: Final = Column(

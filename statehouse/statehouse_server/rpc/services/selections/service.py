@@ -43,8 +43,8 @@ from statehouse_server.rpc.wire.previews import truncate_record
 
 _THROTTLE_AFTER_S: Final = 0.05
 """Earlier than other reads, because many new workers search at once, as after a deployment."""
-_SHORT_S: Final = 1.0
-_SHORT_BYTES: Final = 1024 * 1024
+_SHORT_S: Final = 0.5
+_SHORT_BYTES: Final = 512 * 1024
 _SHORT_DISK_ROWS: Final = 260
 """A selection that exceeds one of these starts again as a stream, which has keepalives."""
 _PART_OVERHEAD_BYTES: Final = 256
