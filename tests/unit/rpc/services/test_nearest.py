@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-import math
-import struct
 from random import Random
 
 import msgspec
@@ -12,13 +10,10 @@ from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 from statehouse_server.core import limits
 from statehouse_server.rpc.services.selections import service
 
-from tests.helpers.served_node import fork, operation, run, serving
+from tests.helpers.served_node import fork, operation
+from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
 
 REQUEST = {"namespace": "ns", "agent_id": "a", "models": ["m"], "limit": 10}
-
-
-def packed(*vectors):
-    return b"".join(struct.pack(f"<{len(vector)}h", *vector) for vector in vectors)
 
 
 def record(key, *vectors, value=None, model="m", attachment=b""):
@@ -34,22 +29,6 @@ async def nearest(served, vector=(1, 0), **fields):
     for message in await served.call("state", "Nearest", **REQUEST | fields, vector=packed(vector)):
         result.MergeFrom(message)
     return result
-
-
-def on_a_node(scenario):
-    def test(tmp_path):
-        async def serve():
-            async with serving(tmp_path) as served:
-                await scenario(served)
-
-        run(serve)
-
-    return test
-
-
-def cosine(first, second):
-    product = sum(a * b for a, b in zip(first, second, strict=True))
-    return product / (math.hypot(*first) * math.hypot(*second) or 1)
 
 
 @on_a_node

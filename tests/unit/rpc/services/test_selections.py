@@ -19,9 +19,17 @@ from statehouse_server.rpc.services.selections import filters
 from statehouse_server.rpc.services.selections.source import Source
 from statehouse_server.storage import page_pool, pages
 
-from tests.helpers.served_node import CallError, fork, operation, rule, run, serving
-from tests.unit.rpc.services.test_exchange import Stream
-from tests.unit.rpc.services.test_nearest import cosine, on_a_node, packed
+from tests.helpers.served_node import (
+    SERVICES,
+    CallError,
+    fork,
+    methods,
+    operation,
+    rule,
+    run,
+    serving,
+)
+from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
 
 AGENTS = ["s/a", "s/ab", "s/b", "s/c", "t"]
 KEYS = [f"{path}:{n}" for path in ("", "x/", "x/y/", "z/") for n in range(5)] + ["x", "x/", "é"]
@@ -406,7 +414,12 @@ async def test_a_short_selection_takes_one_reply_and_a_long_one_a_stream(served)
     await served.commit(*(("b", f"k{n}", json.dumps("x" * 4000)) for n in range(300)))
     scans = [{"namespace": "ns", "agent_id": a, "selection": {"limit": 999}} for a in "ab"]
     calls = [{"id": number, "scan": scan} for number, scan in enumerate(scans, 1)]
-    replies = await Stream(served).round_trip(*calls)
+    exchange = methods(SERVICES["state"])["Exchange"]
+    stream = served.channel.stream_stream(exchange.path)(
+        [exchange.request(calls=calls).SerializeToString()]
+    )
+    messages = [exchange.response.FromString(message) async for message in stream]
+    replies = {reply.id: reply for message in messages for reply in message.replies}
     assert (len(replies[1].scan.records), replies[2].needs_stream) == (100, True)
 
 
