@@ -60,7 +60,8 @@ export class ParallelTools {
     const isOvertaken = this.isOvertaken(address); // An increment is buffered even so.
     const reader = this.#readerOf(address);
     const hasRead = reader?.seen.get(address) !== undefined;
-    if (!hasRead) key.hasRival = key.reads > 1;
+    // A tool's own reader has all its reads, so the tool needs no counting.
+    if (!hasRead) key.hasRival = key.reads > 1 && !this.#currentReader()?.isTool;
     key.writes++;
     key.reads = 0;
     if (isOvertaken || !(hasRead || key.hasRival)) return;

@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 from statehouse._async.client import AsyncStatehouse
-from statehouse._calls import reads
 from statehouse._session.retry import RetryState
 from statehouse._sync.client import Statehouse
 from statehouse._transport import framing
@@ -20,8 +19,8 @@ from statehouse.errors import (
     TransactionFinishedError,
     UnavailableError,
 )
-from statehouse.models.state import StateResult
 from statehouse_proto.v2 import common_pb2 as common
+from statehouse_proto.v2 import state_pb2 as state
 
 from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, Reject, Stall
 
@@ -58,12 +57,12 @@ class TestConcurrency:
     async def test_concurrent_first_reads_share_one_snapshot(self, client, fake):
         snapshots = iter((7, 8))
 
-        async def get_by_address(session, location, key, at, **_):
-            served_at = next(snapshots) if at is None else at
+        async def unary(name, request):
+            served_at = state.GetRequest.FromString(request).at.commit_ts or next(snapshots)
             await asyncio.sleep(0)
-            return StateResult(1, 1, 1, True, key, served_at=served_at)
+            return state.GetResponse(served_at=served_at)
 
-        with mock.patch.object(reads, "get_by_address", get_by_address):
+        with mock.patch.object(client._session, "unary", unary):
             tx = client.begin_transaction()
             results = await asyncio.gather(tx.get_state("a", "x"), tx.get_state("a", "y"))
         assert [result.served_at for result in results] == [7, 7]

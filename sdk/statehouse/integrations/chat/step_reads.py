@@ -22,6 +22,14 @@ def _current_tool() -> object:
         return threading.current_thread()
 
 
+def _running_tools() -> set[object]:
+    """Return every task and thread that may be a tool which has already begun."""
+    try:
+        return {*threading.enumerate(), *asyncio.all_tasks()}
+    except RuntimeError:
+        return {*threading.enumerate()}
+
+
 @dataclass
 class _Key:
     """Who has read and written one key."""
@@ -31,14 +39,14 @@ class _Key:
     overtaken: set[object] = field(default_factory=set)
     writer: object = None
     """The tool that buffered the last write."""
-    has_rival: bool = False
-    """Whether `writer` did not read the key itself, but several tasks had read the same value."""
+    rivals: set[object] = field(default_factory=set)
+    """What was running when a tool that had not read the key replaced a value that several had."""
 
     def is_outdated_for(self, tool: object) -> bool:
         if tool in self.current or tool in self.overtaken:
             return tool in self.overtaken
         # Its read may have run in a task of its own, as in `gather` or `wait_for`.
-        return self.has_rival and tool is not self.writer and not self.current
+        return tool in self.rivals and tool is not self.writer and not self.current
 
     def overtake_all_but(self, tool: object) -> None:
         self.overtaken |= self.current - {tool}
@@ -79,7 +87,7 @@ class ParallelTools:
         """Record that the current tool has buffered a write."""
         tool, key = _current_tool(), self._keys.setdefault(address, _Key())
         if tool not in key.current and tool is not key.writer:
-            key.has_rival = len(key.current) > 1
+            key.rivals = _running_tools() if len(key.current) > 1 else set()
         key.overtake_all_but(tool)
         key.writer = tool
 

@@ -146,3 +146,15 @@ async def test_tools_that_are_not_overtaken_share_a_key(statehouse):
         step.put("carts", "ada", cart[::-1])
         step.append(DONE)
     assert statehouse.get("carts", "ada") == ["jam", "empty"]
+
+
+async def test_later_tools_may_set_a_key_that_earlier_ones_have_only_read(statehouse):
+    async def replace_cart(item):
+        step.put("carts", "ada", [item])
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await asyncio.gather(step.get("carts", "ada"), step.get("carts", "ada"))
+        for item in ("tea", "milk"):
+            await asyncio.create_task(replace_cart(item))
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["milk"]
