@@ -14,7 +14,12 @@ from statehouse.cli.thread_filter import thread_filter_options
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._access.request import AccessRequest, about_a_copy
-from statehouse.forgetting._customer.model import Request, first_names, parse_acceptances
+from statehouse.forgetting._customer.model import (
+    Request,
+    describe_threads_left,
+    first_names,
+    parse_acceptances,
+)
 from statehouse.forgetting._results import ExportReport, Item
 
 
@@ -116,6 +121,8 @@ def _lines(report: ExportReport, file: Path, accepted: Mapping[str, int]) -> Ite
         if names:
             yield f"left out {len(names):,} memory item(s), because {title}:"
             yield "  " + one_line(first_names(names))
+    if report.threads_left:
+        yield describe_threads_left(report.threads_left)
     if report.trimmed:
         yield report.trimmed
     yield "This covers one namespace. Review the copy: a tool's result may be about other people."

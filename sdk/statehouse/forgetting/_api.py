@@ -80,7 +80,8 @@ async def forget(
     Args:
         client: A client that may read and erase its whole namespace.
         metadata: Whose threads to erase, such as `{"user_id": "u217"}`. Deleted threads and forks
-            are included. Values are compared as text, so 7 finds "7".
+            are included. Values are compared as text, so 7 finds "7". If ids are unique only within
+            a tenant, name the tenant too.
         tags: Tags that the threads must all have.
         memories: Namespaces of the LangGraph store to erase with all below them, or single items.
             Each is a tuple of labels, as in `[("memories", "u217")]`, or a name with a slash from
@@ -112,7 +113,8 @@ async def forget(
         ForgetIncompleteError: The report has problems. A dry run never raises this.
         InvalidRequestError: An argument is invalid, or a decision cannot apply. Or an id, a tag or
             a memory's name matches nothing as given, but does without surrounding whitespace,
-            invisible characters or a final `.0`. Nothing was erased.
+            invisible characters or a final `.0`. Or the id is no UUID and is used in several
+            tenants, of which `metadata` names none. Nothing was erased.
         MixedClustersError: The client's addresses belong to two clusters. Nothing was erased.
         NotFoundError: Only memories were named, and one never existed. Nothing was erased.
         StatehouseError: No report could be made, as when the cluster is unavailable. Part of the
@@ -216,14 +218,15 @@ async def export_customer(
     """Write a copy of a customer's conversations and memories, for an access request.
 
     The copy has the threads that `forget` would erase, and the memories under the customer's id
-    that no other user wrote, with their earlier and deleted versions. It never has recorded model
-    requests. Nothing in the cluster changes.
+    that no other user wrote, with their earlier and deleted versions. A folder such as `orders/7`,
+    whose id is only a number, is proposed unless the customer's runs wrote there. The copy never
+    has recorded model requests. Nothing in the cluster changes.
 
     Args:
         client: A client with the permissions of `forget`. Everything is read through it.
         file: The path of the copy, as JSON Lines that only its owner can read. An existing file is
             replaced once the copy is whole.
-        metadata: As for `forget`. If ids are unique only within a tenant, name the tenant too.
+        metadata: As for `forget`.
         tags: As for `forget`.
         memories: As for `forget`.
         include: The names of the proposals and shared threads to copy.
@@ -236,8 +239,7 @@ async def export_customer(
 
     Raises:
         ExportIncompleteError: The file was written, but the report has problems.
-        InvalidRequestError: As for `forget`, or the user has threads in several tenants and the
-            filter names none. The file is unchanged, as it is after the errors below.
+        InvalidRequestError: As for `forget`. The file is unchanged, as after the errors below.
         NotFoundError: Only memories were named, and one never existed.
         OSError: The file cannot be written.
     """
@@ -305,10 +307,8 @@ def _actor_and_reason(customer: Customer, request: Request, *, dry_run: bool) ->
 def _result(job: Job, dry_run: bool) -> Report | StatehouseError:
     if job.error is not None:
         return job.error
-    if dry_run:
-        return public_report(job.report, job.report.expected_problems)
-    report = public_report(job.report, job.report.problems)
-    return ForgetIncompleteError(report) if report.problems else report
+    report = public_report(job.report, is_dry_run=dry_run)
+    return ForgetIncompleteError(report) if report.problems and not dry_run else report
 
 
 def _conditions(metadata: Mapping[str, object]) -> tuple[str, ...]:

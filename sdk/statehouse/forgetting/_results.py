@@ -44,6 +44,11 @@ class Report(Model):
     Attributes:
         problems: Why the request has not succeeded, in words. Empty if it has. After a dry run,
             the problems that would remain once `selected` is erased.
+        is_complete: Whether there are no problems, `check=` confirms that, and the request covers
+            the whole customer. One for only some memories, or with tags beside metadata, does not,
+            and neither does one that leaves threads. False after a dry run.
+        threads_left: How many threads have the customer's id, but not the request's tags or other
+            metadata. They are no problem. Those of another tenant do not count.
         erased: What reads back as empty, including what earlier calls with this filter erased.
         selected: What is yet to be erased. Except in a dry run, it was written during the call, or
             it was shared with a customer whom the same call has forgotten.
@@ -59,8 +64,9 @@ class Report(Model):
         imported_for_others: How many imported memories are taken to be other users', judging only
             by their names and by `check=`.
         written_by_others: The names of the remaining memories that have the customer's id in their
-            name, but that another user wrote under their own id. They are taken to be that user's,
-            and are no problem. If they are the customer's, pass their namespace in `memories=`.
+            name, but that another user wrote under their own id or tenant. Unless the tenant
+            differs, that takes an id of only digits. They are taken to be that user's, and are no
+            problem. If they are the customer's, pass their namespace in `memories=`.
         recorded_requests: The threads that read an erased memory, and whose recorded model requests
             this call has erased, or would erase. Their conversations stay.
         warnings: What may come back although the call has succeeded, and what to do, in words. A
@@ -96,6 +102,8 @@ class Report(Model):
     shared_note_count: int = 0
     denied_note_count: int = 0
     old_note_count: int = 0
+    is_complete: bool = False
+    threads_left: int = 0
 
 
 class ForgetIncompleteError(StatehouseError):
@@ -133,6 +141,7 @@ class ExportReport(Model):
         written_by_others: As in `Report`. They are left out, and are no problem.
         unlinked: As in `Report`. They are left out, and are no problem.
         trimmed: If retention has trimmed anything, says so in words. Otherwise empty.
+        threads_left: As in `Report`.
     """
 
     problems: tuple[str, ...]
@@ -144,6 +153,7 @@ class ExportReport(Model):
     written_by_others: tuple[str, ...]
     unlinked: tuple[str, ...]
     trimmed: str
+    threads_left: int = 0
 
 
 class ExportIncompleteError(StatehouseError):
@@ -164,7 +174,7 @@ class ExportIncompleteError(StatehouseError):
         return type(self), (self.report,), vars(self)
 
 
-def public_report(report: model.Report, problems: list[str]) -> Report:
+def public_report(report: model.Report, *, is_dry_run: bool) -> Report:
     """Return the part of a working report that programs can rely on."""
 
     def items(state: model.ItemState) -> tuple[Item, ...]:
@@ -172,7 +182,9 @@ def public_report(report: model.Report, problems: list[str]) -> Report:
 
     findings = report.check.findings if report.check else ()
     return Report(
-        problems=tuple(problems),
+        problems=tuple(report.expected_problems if is_dry_run else report.problems),
+        is_complete=report.is_complete and not is_dry_run,
+        threads_left=report.threads_left,
         erased=items("erased"),
         selected=items("selected"),
         proposed=items("proposed"),

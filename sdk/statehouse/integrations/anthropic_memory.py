@@ -18,13 +18,18 @@ from typing import Any, Final
 from statehouse import AsyncTransaction, ConflictError
 from statehouse._shared.extras import requires_extra
 from statehouse._values.layouts import check_layout
-from statehouse.conversations._decoding.tagging import USER_ATTRIBUTE, Labels, user_attributes
+from statehouse.conversations._decoding.tagging import (
+    LAYOUT,
+    USER_ATTRIBUTE,
+    Labels,
+    user_attributes,
+)
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations._base.fence import Fence, Position
-from statehouse.integrations._base.memory_files import MEMORY_FILES
+from statehouse.integrations._base.memory_files import MEMORY_FILES, MEMORY_FILES_LAYOUT
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
@@ -58,13 +63,13 @@ class _Memory:
 
     def tag(self, tx: AsyncTransaction) -> None:
         """Store the metadata. Users are added, so that `forget` sees if several share the files."""
-        if not self.attributes:
-            return
         user_names = {USER_ATTRIBUTE, *user_attributes(self.attributes)}
         users = {name: ids for name, ids in self.attributes.items() if name in user_names}
         others = {name: values for name, values in self.attributes.items() if name not in users}
         if users:  # The declaration lets any number of users share the files, as in a thread.
             users.setdefault(USER_ATTRIBUTE, list(users))
+        else:
+            others[LAYOUT] = [MEMORY_FILES_LAYOUT]
         tx.update_attributes(self.agent_id, set=others, add=users)
 
 

@@ -112,9 +112,10 @@ def test_the_copy_has_all_of_a_customers_data_and_nobody_elses(client, file):
     own = "removed fork first second ended hostile emptied chat popped profile cleared file adk"
     assert [text for text in f"{own} replaced deleted".split() if f"own-{text}" not in copy] == []
     assert "foreign" not in copy
-    proposed = ["bank/*", "emptied/*", "memories/u217/note", "orders/u217", "teams/u217/u2/note"]
+    proposed = ["bank/*", "emptied/*", "memories/u217/note", "memories/u217/u2/note"]
+    proposed += ["orders/u217", "teams/u217/u2/note"]
     assert (names(report.proposed), names(report.shared)) == (proposed, ["chat/kiosk", "shared"])
-    assert report.written_by_others == ("memories/u217/u2/note",)
+    assert report.written_by_others == ()
     assert report.gaps == {"no-user": ("chat/anonymous",)}
 
     omit = [*proposed, "chat/kiosk", "shared"]
@@ -162,7 +163,7 @@ def test_one_tenants_customer_never_gets_anothers_data(client, file):
         remember(client, (tenant, "7"), f"{tenant}-script")
         metadata = {"user_id": "7", "tenant": tenant}
         write_in_run(client, f"{tenant}-run", ("notes", "7"), f"{tenant}-run", tenant, **metadata)
-    with pytest.raises(InvalidRequestError, match="tenant=acme and with tenant=globex"):
+    with pytest.raises(InvalidRequestError, match="tenant=acme, tenant=globex"):
         export_customer(client, file, metadata={"user_id": "7"})
     assert not file.exists()
 
@@ -177,12 +178,12 @@ def test_one_tenants_customer_never_gets_anothers_data(client, file):
 
 
 def test_a_folder_of_another_tenant_is_left_out_even_if_the_filter_names_none(client, file):
-    say(client, "a", "own", user_id="7", tenant="acme")
-    say(client, "b", "foreign", user_id="8", tenant="globex")
+    say(client, "a", "own", user_id="u7", tenant="acme")
+    say(client, "b", "foreign", user_id="u8", tenant="globex")
     for folder, text in (("acme", "own"), ("memories", "own"), ("globex", "foreign")):
-        remember(client, (folder, "7"), text)
-    report = incomplete(client, file, metadata={"user_id": "7"})
-    assert names(report.included) == ["acme/7/note", "chat/a", "memories/7/note"]
+        remember(client, (folder, "u7"), text)
+    report = incomplete(client, file, metadata={"user_id": "u7"})
+    assert names(report.included) == ["acme/u7/note", "chat/a", "memories/u7/note"]
 
 
 def test_a_folder_inside_another_users_needs_a_decision(client, file):

@@ -56,6 +56,7 @@ async def export(
         written_by_others=plan.written_by_others,
         unlinked=plan.unlinked,
         trimmed=plan.trimmed_summary,
+        threads_left=plan.threads_left,
     )
 
 

@@ -22,8 +22,10 @@ from statehouse.forgetting._customer.model import (
     Gap,
     Report,
     identifying_conditions,
+    listed_agents,
     user_conditions,
 )
+from statehouse.integrations._base.memory_files import MEMORY_FILES_LAYOUT
 from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
 
 
@@ -31,7 +33,8 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
     """Return the threads that never named a user, such as imported ones. Deleted threads count.
 
     They do so even if a thread with a user has taken the id since. A thread that the plan lists is
-    left out, because the operator decides about it by name.
+    left out, because the operator decides about it by name. The files of Anthropic's memory tool
+    count as one thread for each agent.
     """
     # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
     identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
@@ -40,20 +43,24 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
         names=[FRAMEWORK, LAYOUT, *names], without=names
     )
 
-    listed = _listed_agents(plan)
-    threads = []
+    listed = listed_agents(plan.items)
+    threads, has_files = [], False
     for agent in agents:
-        was_moved = MOVED_LAYOUT in agent.values.get(LAYOUT, ())
-        if FRAMEWORK in agent.values and agent.agent_id not in listed and not was_moved:
+        layouts = agent.values.get(LAYOUT, ())
+        is_thread = FRAMEWORK in agent.values and MOVED_LAYOUT not in layouts
+        if (is_thread or MEMORY_FILES_LAYOUT in layouts) and agent.agent_id not in listed:
             threads.append(agent.agent_id)
+            has_files |= not is_thread
+    subject = "thread(s) or set(s) of memory files" if has_files else "thread(s)"
     assign = client.tooling.target.command("threads", options=["--assign-users", "FIELD"])
     return Gap(
         kind="no-user",
         names=tuple(threads),
-        description=f"{len(threads):,} thread(s) have no user, so any may be this customer's",
+        description=f"{len(threads):,} {subject} have no user, so any may be this customer's",
         advice=(
             f"If a field of their state names the user, assign them with `{assign}`. It also takes"
             " your own list, as a CSV file."
+            + (" Give the memory tool the user in its metadata=." if has_files else "")
         ),
     )
 
@@ -121,15 +128,6 @@ def unsearched_values(check: Check) -> Gap:
         ),
         advice="Only your application can read them.",
     )
-
-
-def _listed_agents(plan: Report) -> set[str]:
-    """Return the agents that are items of a plan, or are erased with one."""
-    agent_ids: set[str] = set()
-    for item in plan.items:
-        if item.address.covers_thread and item.kind != "keys":
-            agent_ids.update(item.agent_ids)
-    return agent_ids
 
 
 def _names_of(addresses: Iterable[Address]) -> tuple[str, ...]:

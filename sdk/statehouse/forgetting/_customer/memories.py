@@ -51,7 +51,7 @@ async def resolve_name(client: AsyncStatehouse, name: str) -> list[Item]:
 
     can_select_namespace = store_layout.has_own_prefix(labels)
     if can_select_namespace:
-        address = _namespace_address(labels)
+        address = namespace_address(labels)
         if await _ever_existed(client, address):
             items.append(Item("memory", address, state="selected"))
 
@@ -115,7 +115,7 @@ async def is_unused_name_of_customer(
 
 
 async def _namespace_existed(client: AsyncStatehouse, labels: store_layout.Namespace) -> bool:
-    address = _namespace_address(labels)
+    address = namespace_address(labels)
     # One live key settles it, whereas a dry run would count the memories of all customers.
     if await client.list_keys(address.agent_id, prefix=address.prefix, limit=1):
         return True
@@ -130,7 +130,8 @@ async def _ever_existed(client: AsyncStatehouse, address: Address) -> bool:
     return True
 
 
-def _namespace_address(labels: store_layout.Namespace) -> Address:
+def namespace_address(labels: store_layout.Namespace) -> Address:
+    """Return the address of a memory namespace, with all below it."""
     # The prefix ends with a slash, which no label in a key contains, so `u1` excludes `u10`.
     return Address(store_layout.agent_of(labels), prefix=store_layout.key_prefix(labels))
 
@@ -181,7 +182,7 @@ def _address_named_after(match: MemoryVersion, customer_ids: Collection[str]) ->
             namespace = labels[:depth]
             break
     if namespace is not None and store_layout.has_own_prefix(namespace):
-        return _namespace_address(namespace)
+        return namespace_address(namespace)
     # A namespace that is too long for a prefix of its own is found one item at a time.
     has_customers_id = namespace is not None or item_key in customer_ids
     if has_customers_id and store_layout.is_item(match.key):

@@ -12,7 +12,7 @@ from statehouse._shared.suggestions import Target
 from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.users import User
+from statehouse.conversations.users import TENANT_NAMES, User
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
@@ -51,6 +51,7 @@ SEARCHED_CHARS_MAX: Final = 250
 
 _CHECK_CHARS_MAX: Final = 256
 _NAMES_SHOWN: Final = 5
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 _WHOLE_NUMBER: Final = re.compile(r"\s*[-+]?[0-9]+\s*")
 _FIELD_WITH_NUMBER: Final = re.compile(r"""[^\W\d]["']?\s*[:=]\s*-?[0-9]+\s*(?:[,})]|$)""")
 """As in `days: 30`, `days=30` or `{"days": 30}`."""
@@ -74,6 +75,35 @@ def identifying_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
     For `user_id=u1 plan=free` that is `user_id=u1`, and for `account=7` it is `account=7`.
     """
     return user_conditions(thread_filter) or thread_filter.metadata
+
+
+def other_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
+    """Return the metadata beside a filter's user, such as `{"plan": "free"}`. None without one."""
+    identifying = identifying_conditions(thread_filter)
+    return {name: text for name, text in thread_filter.metadata.items() if name not in identifying}
+
+
+def tenant_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
+    """Return the tenants that tell a filter's user from others with that id. A UUID needs none."""
+    others = {} if has_uuid(thread_filter) else other_conditions(thread_filter)
+    return {name: value for name, value in others.items() if name in TENANT_NAMES}
+
+
+def has_uuid(thread_filter: ThreadFilter) -> bool:
+    """Return whether a filter identifies the customer by a UUID, which nobody else has."""
+    return any(map(_UUID.fullmatch, identifying_conditions(thread_filter).values()))
+
+
+def is_serial(customer_id: str) -> bool:
+    """Return whether an id is a number, which an order or an organization may have too."""
+    return customer_id.isdecimal()
+
+
+def without_narrowing(thread_filter: ThreadFilter) -> ThreadFilter:
+    """Return a filter's metadata, or its tags if only those identify the customer."""
+    if thread_filter.where:
+        return ThreadFilter(where=thread_filter.where)
+    return ThreadFilter(tag=thread_filter.tag)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +189,18 @@ class Request:
     def customer_ids(self) -> set[str]:
         """The values in the filter that identify the customer."""
         return set(identifying_conditions(self.filter).values())
+
+    @property
+    def has_serial_id(self) -> bool:
+        """Whether one of `customer_ids` is a number."""
+        return any(map(is_serial, self.customer_ids))
+
+    @property
+    def whole_filter(self) -> ThreadFilter:
+        """The filter without any condition that may leave out threads of the customer."""
+        conditions = tenant_conditions(self.filter) | identifying_conditions(self.filter)
+        where = tuple(f"{name}={value}" for name, value in conditions.items())
+        return without_narrowing(replace(self.filter, where=where))
 
     def names_customer(self, labels: tuple[str, ...]) -> bool:
         """Return whether the labels of a memory namespace identify the customer.
@@ -340,6 +382,8 @@ class Item:
         key_count: The keys that have a value at some point in history, also in those forks.
         is_shared: Whether it is someone else's too, and so needs or has a decision of its own.
         other_writers: For a proposed memory, the other customers whose runs wrote it.
+        other_thread_count: If none is known, how many threads wrote it that are not selected.
+        is_own: For a proposed memory, whether there is evidence that it is the customer's alone.
         notes: What an erasure would do to the notes of its commits, also in its forks.
         erased_before: If it is erased, the commit before which it is.
     """
@@ -353,6 +397,8 @@ class Item:
     key_count: int = 0
     is_shared: bool = False
     other_writers: tuple[User, ...] = ()
+    other_thread_count: int = 0
+    is_own: bool = False
     notes: NoteCounts = field(default_factory=NoteCounts)
     erased_before: int = 0
 
@@ -377,6 +423,12 @@ class Item:
     def is_memory_namespace(self) -> bool:
         """Whether it stands for many memories."""
         return self.kind == "memory" and not self.address.key
+
+    @property
+    def is_memory_proposal(self) -> bool:
+        """Whether it is a memory that is proposed, or that was and is now accepted or kept."""
+        is_open = self.state in ("proposed", "selected", "kept")
+        return self.kind == "memory" and is_open and bool(self.why)
 
     @property
     def has_leftover_notes(self) -> bool:
@@ -410,6 +462,15 @@ class Item:
             "other_writers": [user.condition for user in self.other_writers],
         }
         return {name: value for name, value in fields.items() if value}
+
+
+def listed_agents(items: Iterable[Item]) -> set[str]:
+    """Return the agents that are among some items, or are erased with one."""
+    agent_ids: set[str] = set()
+    for item in items:
+        if item.address.covers_thread and item.kind != "keys":
+            agent_ids.update(item.agent_ids)
+    return agent_ids
 
 
 def only_thread_in(agent_id: str) -> Address:
@@ -463,12 +524,20 @@ class RecordedRequests(Model):
         )
 
 
-def first_names(names: Sequence[str]) -> str:
+def first_names(names: Sequence[str], shown: int = _NAMES_SHOWN) -> str:
     """List the first few names, and count the others."""
-    listed = ", ".join(names[:_NAMES_SHOWN])
-    if len(names) > _NAMES_SHOWN:
-        listed += f" and {len(names) - _NAMES_SHOWN:,} more"
+    listed = ", ".join(names[:shown])
+    if len(names) > shown:
+        listed += f" and {len(names) - shown:,} more"
     return listed
+
+
+def describe_threads_left(count: int) -> str:
+    """Return a sentence about `Report.threads_left`."""
+    return (
+        f"The filter leaves {count:,} other thread(s) with this id, so this may not be the whole"
+        " customer."
+    )
 
 
 class Coverage:
@@ -610,12 +679,14 @@ class Report:
         imported_for_others: How many imported memories are named after other known users.
         written_by_others: The memories that have the customer's id in their name, and are not in
             `items` because another customer wrote them under their own id.
+        threads_left: How many threads have the customer's id, but fail another condition of the
+            filter. Those of other tenants do not count.
         requests: Those of the threads that read the erased or selected memories. Their failures
             are in `items` too.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
-        examined_at: For a plan that is to be erased, the last commit before it was read.
+        examined_at: The last commit before it was read.
         purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
             has no deadline. None if retention has never trimmed anything.
         target: The cluster and the namespace, for the commands that it suggests.
@@ -628,6 +699,7 @@ class Report:
     unlinked: tuple[str, ...] = ()
     imported_for_others: int = 0
     written_by_others: tuple[str, ...] = ()
+    threads_left: int = 0
     requests: RecordedRequests = field(default_factory=RecordedRequests)
     check: Check | None = None
     waiting: tuple[str, ...] = ()
@@ -677,17 +749,27 @@ class Report:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the request has succeeded, and a check confirms it.
+        """Whether the request has succeeded for the whole customer, and a check confirms it.
 
         Without a check, success shows only that the items which were found are erased.
         """
-        return self.check is not None and not self.problems
+        return self.check is not None and self.covers_customer and not self.problems
 
     @property
     def covers_customer(self) -> bool:
-        """Whether it is about all of a customer's data, and not only about some memories."""
+        """Whether it is about all of a customer's data, and not some threads or memories."""
         has_kept_thread = any(item.kind == "thread" for item in self.having("kept"))
-        return bool(self.request.filter) and not (self.request.proposes_threads and has_kept_thread)
+        is_only_folder = self.request.proposes_threads and has_kept_thread
+        return bool(self.request.filter) and not (is_only_folder or self.narrowing_summary)
+
+    @property
+    def narrowing_summary(self) -> str:
+        """A sentence that says what the filter leaves of the customer. Empty if it cannot."""
+        if self.threads_left:
+            return describe_threads_left(self.threads_left)
+        if self.request.filter != without_narrowing(self.request.filter):
+            return "The filter leaves 0 other threads now, but does not ask for the whole customer."
+        return ""
 
     @property
     def check_summary(self) -> str:
@@ -817,6 +899,7 @@ class Report:
         document["unlinked"] = list(self.unlinked)
         document["imported_for_others"] = self.imported_for_others
         document["written_by_others"] = list(self.written_by_others)
+        document["threads_left"] = self.threads_left
         document["recorded_requests"] = list(self.requests.threads)
         document["check"] = self.check.to_dict() if self.check else None
         document |= self.notes._asdict()

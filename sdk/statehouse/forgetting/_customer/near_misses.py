@@ -15,11 +15,12 @@ from typing import Final
 
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
-from statehouse.conversations._decoding.tagging import Labels, attribute_value, grouped
+from statehouse.conversations._decoding.tagging import Labels, grouped
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import earlier_erasures
 from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.threads import is_user
 from statehouse.integrations.langgraph._format import store_layout
 
 _BLANK_CHARACTERS: Final = re.compile("[\u034f\u115f\u1160\u2800\u3164\ufe00-\ufe0f\uffa0]")
@@ -97,9 +98,7 @@ async def _check_folder(client: AsyncStatehouse, request: Request, name: str) ->
 
 async def _has_user(client: AsyncStatehouse, user_id: str) -> bool:
     """Return whether a user has a thread or a memory that can still be read."""
-    ids = [attribute_value(user_id)]
-    where = dict.fromkeys(user_metadata(), ids)
-    if await client.tooling.attribute_history(where, users=ids, limit=1):
+    if await is_user(client, user_id):
         return True
     for address in await memories.named_after(client, [user_id]):
         if await memories.memories_at(client, address):

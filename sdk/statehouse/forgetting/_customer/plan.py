@@ -40,7 +40,9 @@ from statehouse.forgetting._customer.model import (
     ProgressCallback,
     Report,
     Request,
+    listed_agents,
     only_thread_in,
+    other_conditions,
     own_keys_in,
     requests_of,
     user_conditions,
@@ -143,6 +145,7 @@ class Planner:
             items=self._reported_items(),
             unknown=tuple(self._unknown),
             written_by_others=self._names_taken_for_others(),
+            threads_left=len(self._threads.left - listed_agents(self._items.values())),
             target=self._client.tooling.target,
         )
         # The customer's threads may all be proposals, and the operator may keep them all.
@@ -534,10 +537,16 @@ class Planner:
         """Propose a memory whose name has the customer's id, unless that is a coincidence.
 
         If user 2 wrote `memories/1/2/home`, the 1 is something else, such as their organization.
-        Likewise, `globex/7/home` is not about user 7 of acme if user 7 of globex wrote it.
+        Only a serial id has such twins: `patients/p5/dr-lee/visit` is about p5, whoever wrote it.
+        But any id may be another tenant's, as in `globex/ada/home` if ada of globex wrote it.
         """
         others = await self._other_writers(versions)
-        is_someone_elses = any(memories.is_named_after(address, user.id) for user in others)
+        tenant_names = other_conditions(self._request.filter)
+        is_someone_elses = any(
+            memories.is_named_after(address, user.id)
+            for user in others
+            if self._request.has_serial_id or user.name in tenant_names
+        )
         if is_someone_elses and address.name not in self._request.erase:
             # It could also be a note about the customer, filed under its author, so it is reported.
             self._taken_for_others.add(address)
@@ -710,7 +719,7 @@ class Planner:
         return not was_written_again
 
     async def _warn_of_other_writers(self) -> None:
-        """Say which proposed memories other threads wrote too, since they may be someone else's."""
+        """Say which proposed memories other threads wrote too, even once they are decided."""
         own_threads: set[str] = set()
         for item in self._items.values():
             if item.state in ("selected", "erased"):
@@ -718,7 +727,7 @@ class Planner:
 
         for address, item in self._items.items():
             has_known_writers = item.group or item.other_writers
-            if item.kind != "memory" or item.state != "proposed" or has_known_writers:
+            if not item.is_memory_proposal or has_known_writers:
                 continue
             versions = await memories.readable_versions(self._client, address)
             if self._request.filter and (others := await self._other_writers(versions)):
@@ -728,7 +737,7 @@ class Planner:
             names = {name for version in versions for name in version.threads}
             if threads := set(await memories.agents_of_threads(self._client, names)) - own_threads:
                 why = f"{item.why}; it also has versions of {len(threads):,} other thread(s)"
-                self._items[address] = replace(item, why=why)
+                self._items[address] = replace(item, why=why, other_thread_count=len(threads))
 
     # -- The report --------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 Theory of operation
 
-A *plan* (`plan.py`) reads the cluster and gives every item that it finds one state:
+A *plan* (`resolution.py`) reads the cluster and gives every item that it finds one state:
 
     selected ---------------> erased, or failed
        ^  ^
@@ -50,7 +50,7 @@ once for a request, and the gaps are counted from what was first written without
 See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -90,7 +90,7 @@ from statehouse.forgetting._customer.model import (
     requests_of,
 )
 from statehouse.forgetting._customer.near_misses import reject_near_misses
-from statehouse.forgetting._customer.plan import Planner
+from statehouse.forgetting._customer.resolution import resolve
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"
@@ -118,7 +118,8 @@ async def preview(
 
     Raises:
         InvalidRequestError: A decision contradicts the plan, a named memory namespace is above the
-            customer's own, or a value matches only without its stray characters.
+            customer's own, a value matches only without its stray characters, or the id is used in
+            several tenants.
         NotFoundError: The request names only memories, and one of them never existed.
     """
     job = Job(request)
@@ -276,11 +277,19 @@ class Procedure:
         for occurrence in job.found.occurrences:
             if not occurrence.is_covered_by(erased_by_others):
                 occurrences.append(occurrence)
-        head = await self._client.head()
-        plan = await Planner(self._client, job.request, progress).read(
-            self._now, occurrences=occurrences, just_erased=job.attempt.erasures
+        return await self._resolve(job, progress, occurrences)
+
+    async def _resolve(
+        self, job: Job, progress: ProgressCallback, occurrences: Iterable[check.Occurrence]
+    ) -> Report:
+        return await resolve(
+            self._client,
+            job.request,
+            self._now,
+            progress,
+            occurrences=occurrences,
+            just_erased=job.attempt.erasures,
         )
-        return replace(plan, examined_at=head.commit_ts)
 
     async def _erase_items(self, job: Job, progress: ProgressCallback) -> None:
         """Erase a plan's selected items. If one has changed, plan again and go on with the rest."""
@@ -404,9 +413,7 @@ class Procedure:
     async def _verify(self, job: Job, progress: ProgressCallback) -> None:
         """Read the state of a request anew, after an attempt to erase it."""
         attempt, progress = job.attempt, _verifying(progress)
-        report = await Planner(self._client, job.request, progress).read(
-            self._now, occurrences=job.found.occurrences, just_erased=attempt.erasures
-        )
+        report = await self._resolve(job, progress, job.found.occurrences)
         items = []
         for item in report.items:
             # An erasure may have committed although its response was lost.

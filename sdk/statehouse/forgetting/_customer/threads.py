@@ -9,6 +9,7 @@ A thread matches if it meets every condition of the filter:
 
     condition               the thread matches if                        deleted threads
     user_id=u1 (a user)     it ever had that id, under any user name     can match
+    tenant=acme, with it    it ever had that tenant (not for a UUID)     can match
     plan=free (other data)  that is its latest value of `plan`           can match
     a tag                   it has the tag, or had it when deleted       can match
     a framework             that framework ever wrote it                 can match
@@ -32,11 +33,11 @@ each candidate, and has one of three results:
     None       It does not match.
 
 Nothing is erased here. `plan.py` passes each selected thread to `why_shared`, and holds it back if
-it, or one of its forks, has had another user too. So a thread is erased without a further decision
-only if it certainly matches and is not shared, and its forks are then erased with it.
+it, or one of its forks, has had another user or tenant too. So a thread is erased without a further
+decision only if it certainly matches and is not shared, and its forks are then erased with it.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -60,6 +61,7 @@ from statehouse.forgetting._customer.model import (
     ItemKind,
     batched,
     identifying_conditions,
+    tenant_conditions,
     user_conditions,
 )
 from statehouse.forgetting._customer.thread_history import (
@@ -80,6 +82,9 @@ class ThreadSelector:
     """Applies one filter. It reads each thread's history once, so use a new one to see changes.
 
     With `histories_max`, it keeps only so many in memory, and reads the others again.
+
+    Attributes:
+        left: After `select`, the customer's threads that another condition has ruled out.
     """
 
     def __init__(
@@ -95,10 +100,12 @@ class ThreadSelector:
         self._histories: dict[str, ThreadHistory] = {}
         self._listed: set[str] = set()
         self._listed_without_tenant: set[str] = set()
+        self.left: set[str] = set()
 
         # Users match at any point in history and other labels only at its end, so the filter's
         # metadata is split: `user_id=u1 plan=free` into {"user_id": "u1"} and {"plan": "free"}.
         self._wanted_users = user_conditions(thread_filter)
+        self._wanted_tenants = tenant_conditions(thread_filter)
         other_metadata = dict(sorted(thread_filter.metadata.items()))
         for name in self._wanted_users:
             del other_metadata[name]
@@ -122,7 +129,21 @@ class ThreadSelector:
             item = await self.examine(agent_id)
             if item is not None:
                 items.append(item)
+            elif self._is_customers(await self.history_of(agent_id)):
+                self.left.add(agent_id)
         return items
+
+    def _is_customers(self, history: ThreadHistory) -> bool:
+        """Return whether a thread meets the conditions that say who the customer is."""
+        if not history.is_thread:
+            return False
+        if self._wanted_users:
+            never_had = self._wanted_tenants.keys() - self._tenants_had(history)
+            has_other_tenant = any(history.values.get(name) for name in never_had)
+            return self._had_users(history) and not has_other_tenant
+        metadata = self._wanted_labels.metadata
+        wanted = Labels(metadata) if metadata else self._wanted_labels
+        return history.has_labels(wanted) and not history.has_newer_value(wanted)
 
     # -- Step 1: find the candidates ---------------------------------------------------------------
 
@@ -199,7 +220,8 @@ class ThreadSelector:
         history = await self.history_of(agent_id)
         missing_names = await self.missing_names(agent_id)
         metadata = self._wanted_labels.metadata
-        kept = {name: values for name, values in metadata.items() if name not in missing_names}
+        settled = {*missing_names, *self._tenants_had(history)}
+        kept = {name: values for name, values in metadata.items() if name not in settled}
         wanted = Labels(kept, self._wanted_labels.tags)
 
         # The listing proves every condition, except that the metadata is still the latest. For any
@@ -236,7 +258,7 @@ class ThreadSelector:
             # For example, the application's own agent `account-u1` with the attribute user_id=u1.
             why = "it is not a thread, but its attributes match"
             return Item("agent", address, why=why, state="proposed")
-        if history.is_latest_value_unknown(self._wanted_labels):
+        if history.is_latest_value_unknown(wanted):
             # For example, it has had plan=free and plan=pro, and its checkpoints were erased.
             why = "it has had several values of that metadata, and the latest is unknown"
             return Item("thread", address, why=why, state="proposed")
@@ -247,7 +269,16 @@ class ThreadSelector:
         history = await self.history_of(agent_id)
         if agent_id in self._listed or not (self.may_name_tenant and self._had_users(history)):
             return []
-        return history.names_never_had(self._wanted_labels)
+        had = self._tenants_had(history)
+        return [name for name in history.names_never_had(self._wanted_labels) if name not in had]
+
+    def _tenants_had(self, history: ThreadHistory) -> list[str]:
+        """Return the names of the filter's tenants that a thread has ever had."""
+        return [
+            name
+            for name, tenant in self._wanted_tenants.items()
+            if attribute_value(tenant) in history.values.get(name, ())
+        ]
 
     def _had_framework(self, history: ThreadHistory) -> bool:
         """Return whether the filter's framework ever wrote a thread. True if it names none."""
@@ -271,7 +302,7 @@ class ThreadSelector:
             if len(self._histories) == self._histories_max:
                 self._histories.clear()
             identity = Labels.of([identifying_conditions(self._filter)])
-            names = [name for name, _ in identity.indexed_pairs()]
+            names = [name for name, _ in identity.indexed_pairs()] + list(self._wanted_tenants)
             self._histories[agent_id] = await ThreadHistory.read(self._client, agent_id, names)
         return self._histories[agent_id]
 
@@ -336,7 +367,12 @@ class ThreadSelector:
         as `tenant=globex`.
         """
         history = await self.history_of(agent_id)
-        return [User(*pair) for pair in history.values_instead_of(self._wanted_labels)]
+        pairs = history.values_instead_of(self._wanted_labels)
+        # Either may have written in a thread that has had two tenants.
+        for name in self._tenants_had(history):
+            own = attribute_value(self._wanted_tenants[name])
+            pairs += [(name, value) for value in history.values[name] if value not in ("", own)]
+        return [User(*pair) for pair in dict.fromkeys(pairs)]
 
     async def why_shared(self, agent_id: str, forks: Iterable[str]) -> str:
         """Explain who else would lose data if a thread were erased. Empty if nobody would.
@@ -358,8 +394,9 @@ class ThreadSelector:
         # Two values of one name are two people, as with user_id=u1 and later user_id=u2. If the
         # filter names no user, its own names stand for the customer: `account=7` makes a thread
         # shared that has also had account=8. So `forget plan=pro` holds back an upgraded thread,
-        # and `forget user_id=u1 plan=pro` does not.
-        for name in [*user_names(values), *identifying_conditions(self._filter)]:
+        # and `forget user_id=u1 plan=pro` does not. User 7 of acme is not user 7 of globex either.
+        identifying_names = [*identifying_conditions(self._filter), *self._wanted_tenants]
+        for name in [*user_names(values), *identifying_names]:
             ids = sorted(value for value in values.get(name, ()) if value)
             if len(ids) > 1:
                 return f"{name} has been {_first_few(ids)}"
@@ -376,20 +413,13 @@ class ThreadSelector:
         return ""
 
 
-async def user_among(client: AsyncStatehouse, labels: Sequence[str]) -> User | None:
-    """Return the user whose id is the last such label of a memory namespace, if any is an id."""
-
-    async def has_user(candidates: Sequence[str]) -> bool:
-        ids = [attribute_value(label) for label in candidates]
-        where = dict.fromkeys(user_metadata(), ids)
-        return bool(await client.tooling.attribute_history(where, users=ids, limit=1))
-
-    labels = [label for label in labels if label.strip()]
-    if labels and await has_user(labels):
-        for label in reversed(labels):
-            if await has_user([label]):
-                return User(user_metadata()[0], label)
-    return None
+async def is_user(client: AsyncStatehouse, user_id: str) -> bool:
+    """Return whether an agent has ever had a user with this id."""
+    if not user_id.strip():
+        return False
+    ids = [attribute_value(user_id)]
+    where = dict.fromkeys(user_metadata(), ids)
+    return bool(await client.tooling.attribute_history(where, users=ids, limit=1))
 
 
 def describe_users(users: list[User]) -> str:

@@ -4,3 +4,5 @@ from typing import Final
 
 MEMORY_FILES: Final = "/memories/"
 """The prefix of the keys of the files."""
+MEMORY_FILES_LAYOUT: Final = "memory-files"
+"""The `LAYOUT` of an agent whose files were written without a user, by which `forget` counts it."""

@@ -1,0 +1,271 @@
+"""Says who a filter means, and which memories are theirs on evidence.
+
+An id is not always a person. Two tenants may each have a user 7, and `orders/7` is named after
+neither. So how much an id proves depends on its form:
+
+    id                  in several tenants, it is     as a label of a folder, it is
+    a UUID              one person                    evidence
+    serial, such as 7   several people                no evidence
+    any other           several people                evidence
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+from urllib.parse import unquote
+
+from statehouse import AsyncStatehouse
+from statehouse.config import user_metadata
+from statehouse.conversations._decoding.tagging import (
+    OVERFLOW,
+    Labels,
+    Pair,
+    attribute_value,
+    grouped,
+)
+from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations.users import TENANT_NAMES
+from statehouse.errors import InvalidRequestError
+from statehouse.forgetting._customer import memories
+from statehouse.forgetting._customer.model import (
+    Address,
+    Request,
+    first_names,
+    has_uuid,
+    identifying_conditions,
+    is_serial,
+    other_conditions,
+    user_conditions,
+)
+from statehouse.forgetting._customer.thread_history import (
+    PastValues,
+    ThreadHistory,
+    merge_values,
+    user_names,
+)
+from statehouse.forgetting._customer.threads import is_user
+from statehouse.integrations.google_adk.layout import adk_user_of
+from statehouse.integrations.langgraph._format import store_layout
+from statehouse.integrations.langgraph._format.store_layout import Namespace
+from statehouse.models.attributes import AttributeHistory
+from statehouse.models.memories import MemoryVersion
+
+_TENANTS_SHOWN: Final = 20
+
+
+async def identify(client: AsyncStatehouse, request: Request) -> "Identity":
+    """Read who has the id that a request names, in whatever tenant."""
+    conditions = identifying_conditions(request.filter)
+    ids = [attribute_value(value) for value in conditions.values()]
+    where = grouped(Labels.of([conditions]).indexed_pairs())
+    if user_conditions(request.filter):
+        where = dict.fromkeys(user_metadata(), ids)
+    agents = {}
+    if where:
+        for agent in await client.tooling.attribute_history(where, users=ids, names=TENANT_NAMES):
+            agents[agent.agent_id] = await _past_values(client, agent)
+    return Identity(client, request, agents)
+
+
+async def _past_values(client: AsyncStatehouse, agent: AttributeHistory) -> PastValues:
+    sources: list[PastValues] = [agent.values, agent.last]
+    if OVERFLOW in agent.last:
+        sources.append((await ThreadHistory.read(client, agent.agent_id, TENANT_NAMES)).values)
+    return merge_values(sources)
+
+
+async def request_for_owner(client: AsyncStatehouse, folder: Request) -> Request | None:
+    """Extend a request for one folder to the user whose folder it is, and to the tenant in it."""
+    labels = store_layout.parse_namespace(folder.memories[0])
+    for index, label in reversed(list(enumerate(labels))):
+        if not await is_user(client, label):
+            continue
+        user = f"{user_metadata()[0]}={label}"
+        request = replace(folder, filter=ThreadFilter(where=(user,)), proposes_threads=True)
+        identity = await identify(client, request)
+        other_labels = labels[:index] + labels[index + 1 :]
+        if tenant := {name: value for name, value in identity.tenants if value in other_labels}:
+            where = (*map("=".join, tenant.items()), user)
+            request = replace(request, filter=ThreadFilter(where=where))
+            identity = await identify(client, request)
+        for item in await memories.resolve_name(client, folder.memories[0]):
+            if await identity.owns(item.address):
+                return request
+    return None
+
+
+class Identity:
+    """The customer of a request. It remembers what it reads, so use a new one to see changes.
+
+    Attributes:
+        tenants: Those in which the id is used, whichever the request names.
+    """
+
+    def __init__(
+        self, client: AsyncStatehouse, request: Request, agents: Mapping[str, PastValues]
+    ) -> None:
+        self._client = client
+        self._request = request
+        self._agents = agents
+        self._beside_user = other_conditions(request.filter)
+        """Any of this metadata may be the customer's tenant."""
+        self._user_ids = set(map(attribute_value, user_conditions(request.filter).values()))
+
+        self.tenants = sorted(set().union(*map(_tenants_in, agents.values())))
+        wanted = Labels.of([request.filter.metadata]).indexed_pairs()
+        wanted = [(name, value) for name, value in wanted if name not in user_metadata()]
+        own = {
+            agent_id: values
+            for agent_id, values in agents.items()
+            if all(values.get(name) == [value] for name, value in wanted)
+        }
+        self._own_threads = {name[: store_layout.WRITER_NAME_CHARS_MAX] for name in own}
+        self._own_labels = request.customer_ids | set(self._beside_user.values())
+        self._own_labels |= {value for values in own.values() for _, value in _tenants_in(values)}
+
+        self._is_user: dict[str, bool] = {}
+        self._is_tenant: dict[str, bool] = {}
+        self._is_own_folder: dict[Namespace, bool] = {}
+        self._versions: dict[Address, dict[str, list[MemoryVersion]]] = {}
+
+    # -- Who is meant ------------------------------------------------------------------------------
+
+    def reject_if_ambiguous(self) -> None:
+        """Raise InvalidRequestError if the request may mean the users of several tenants."""
+        metadata = self._request.filter.metadata
+        named = {(name, value) for name, value in metadata.items() if name in TENANT_NAMES}
+        # Many organizations have a workspace `main`, so that alone does not tell them apart.
+        names_organization = any(not name.startswith("workspace") for name, _ in named)
+        if names_organization or has_uuid(self._request.filter):
+            return
+        candidates = []
+        for values in self._agents.values():
+            # Unlike `plan=free`, `customer=7` is a user if the thread's writer has declared so.
+            names_user = not metadata.keys().isdisjoint(user_names(values))
+            tenants = _tenants_in(values)
+            if names_user and tenants > named:
+                candidates.append(tenants - named)
+        if _are_several(candidates):
+            conditions = ["=".join(pair) for pair in sorted(set().union(*candidates))]
+            raise InvalidRequestError(
+                "this id is used in several tenants, whose users may be different people:"
+                f" {first_names(conditions, _TENANTS_SHOWN)}. Add one to the filter; if they are"
+                " one person, make a request for each; nothing was erased"
+            )
+
+    # -- What is theirs ----------------------------------------------------------------------------
+
+    async def owns(self, memory: Address) -> bool:
+        """Return whether a memory or folder has the customer's id, and not by coincidence.
+
+        Its folder can show that, or else its writers must. A key cannot: see `orders/u217`.
+        """
+        if not self._request.is_named_after_customer(memory):
+            return False
+        labels = _folder_of(memory)
+        if labels not in self._is_own_folder:
+            self._is_own_folder[labels] = await self._owns_folder(labels, memory)
+        if self._is_own_folder[labels]:
+            return True
+        versions = await self._versions_of(memory)
+        return bool(versions) and all(map(self._wrote, versions))
+
+    async def has_only_their_number(self, memory: Address) -> bool:
+        """Return whether nothing but a serial id in its name ties a memory to the customer."""
+        request = self._request
+        if not (request.has_serial_id and request.is_named_after_customer(memory)):
+            return False
+        if not memory.is_in_store or await self.owns(memory):
+            return False
+        return not any(version.threads for version in await self._versions_of(memory))
+
+    async def _owns_folder(self, labels: Namespace, memory: Address) -> bool:
+        """Return whether labels name the customer, and neither another tenant nor another user."""
+        request = self._request
+        if not (request.names_customer(labels) and set(self._beside_user.values()) <= set(labels)):
+            return False
+        end = 1 + max(index for index, label in enumerate(labels) if label in request.customer_ids)
+        others = [label for label in labels if label not in self._own_labels]
+        if any([await self._is_known_tenant(label) for label in others]):
+            return False
+        # `2/orders/7` may be an order of user 2, and `7/2` user 2 of organization 7, even if the
+        # customer's own organization is 2.
+        if any([await self._is_known_user(label) for label in (*others, *labels[end:])]):
+            return False
+
+        is_in_own_tenant = end > 1 and self._own_labels.issuperset(labels[:end])
+        if not is_serial(labels[end - 1]) or is_in_own_tenant or not memory.is_in_store:
+            return True
+        if not store_layout.has_own_prefix(labels[:end]):
+            return False
+        by_key = await self._versions_at(memories.namespace_address(labels[:end]))
+        # If a user with this id wrote there, in whatever tenant, the number is that of a user.
+        return any(
+            self._user_ids.intersection(version.users) or self._wrote(version)
+            for versions in by_key.values()
+            for version in versions
+        )
+
+    def _wrote(self, version: MemoryVersion) -> bool:
+        """Return whether one of the customer's runs wrote a version."""
+        has_their_id = not self._user_ids.isdisjoint(version.users)
+        if self._user_ids and version.users and not has_their_id:
+            return False
+        # A version's user outlasts its thread, but only the thread has the tenant.
+        may_have_namesake = bool(self._beside_user or self.tenants)
+        if has_their_id and (has_uuid(self._request.filter) or not may_have_namesake):
+            return True
+        return not self._own_threads.isdisjoint(version.threads)
+
+    async def _versions_of(self, memory: Address) -> list[MemoryVersion]:
+        """Return the readable versions of a memory or folder. One call reads all of a folder's."""
+        labels = _folder_of(memory)
+        if memory.key and self._request.names_customer(labels):
+            folder = memories.namespace_address(labels)
+            return (await self._versions_at(folder)).get(memory.key, [])
+        return await memories.readable_versions(self._client, memory)
+
+    async def _versions_at(self, folder: Address) -> dict[str, list[MemoryVersion]]:
+        if folder not in self._versions:
+            by_key = self._versions[folder] = {}
+            for version in await memories.readable_versions(self._client, folder):
+                by_key.setdefault(version.key, []).append(version)
+        return self._versions[folder]
+
+    async def _is_known_user(self, label: str) -> bool:
+        if label not in self._is_user:
+            self._is_user[label] = await is_user(self._client, label)
+        return self._is_user[label]
+
+    async def _is_known_tenant(self, label: str) -> bool:
+        if label not in self._is_tenant:
+            where = grouped(Labels.of([dict.fromkeys(TENANT_NAMES, label)]).indexed_pairs())
+            found = where and await self._client.tooling.attribute_history(where, limit=1)
+            self._is_tenant[label] = bool(found)
+        return self._is_tenant[label]
+
+
+def _tenants_in(values: PastValues) -> set[Pair]:
+    """Return the tenants that a thread has had."""
+    return {(name, value) for name in TENANT_NAMES for value in values.get(name, ()) if value}
+
+
+def _are_several(tenants_of_threads: list[set[Pair]]) -> bool:
+    """Return whether a name has two values, or the threads have no value in common.
+
+    The second is so for `tenant=acme` in a graph, and `tenant_id=globex` in a chat.
+    """
+    if not tenants_of_threads:
+        return False
+    pairs = set().union(*tenants_of_threads)
+    common = set.intersection(*({value for _, value in each} for each in tenants_of_threads))
+    return len(dict(pairs)) < len(pairs) or not common
+
+
+def _folder_of(memory: Address) -> Namespace:
+    """Return the labels of a memory's folder, or of ADK's agent for a user. Otherwise none."""
+    if memory.is_in_store:
+        return store_layout.item_names(memory.agent_id, memory.key or f"{memory.prefix}:", {})[0]
+    if memory.is_whole_agent and adk_user_of(memory.agent_id):
+        return tuple(map(unquote, memory.agent_id.split("/")))
+    return ()
