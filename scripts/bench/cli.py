@@ -53,7 +53,7 @@ SECTIONS: Final = {
     "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
     "age": "what grows with a deployment's age and size, beside PostgreSQL with pgvector",
     "deep_agent": "loads of a deep agent's long thread; `age` runs it too",
-    "first_search": "a new worker's semantic search of 20,000 chunks, beside pgvector",
+    "first_search": "a new worker's filters, searches and queries, beside PostgreSQL with pgvector",
     "search_neighbours": "the commits of a bystander beside eight searches of 200,000 chunks",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",

@@ -26,15 +26,16 @@ runpy.run_module("statehouse_server", run_name="__main__")
 
 
 class ShiftedCluster(LocalCluster):
-    def __init__(self, nodes):
+    def __init__(self, nodes, flags=()):
         super().__init__(nodes=nodes)
+        self._flags = flags
         self._offset_ns = 0
         self._offset_file = self.directory / "clock-offset"
         self._offset_file.write_bytes(bytes(8))
 
     def spawn(self, number):
         script = "-c", _SHIFTED_DAEMON_SCRIPT, str(self._offset_file)
-        daemon = sys.executable, "-P", *script, "--disk-reserve-mib", "64"
+        daemon = sys.executable, "-P", *script, "--disk-reserve-mib", "64", *self._flags
         with patch.object(processes, "DAEMON", daemon):
             return super().spawn(number)
 

@@ -41,6 +41,7 @@ from tests.administration.reconnect_storm import reconnect_all
 from tests.helpers import members
 from tests.helpers.agents import error_message
 from tests.helpers.console import Browser, running_console
+from tests.helpers.searches import search_with_an_index
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -284,7 +285,8 @@ def test_roles_limit_reads_and_writes(secure):
 
 
 @pytest.mark.parametrize("query", ["overdue", "no match"])
-def test_a_cached_search_ends_with_the_permission(secure, query):
+def test_a_cached_search_ends_with_the_permission(secure, query, monkeypatch):
+    search_with_an_index(monkeypatch)
     user = f"searcher-{query[0]}"
     secure.create_user(user, Grant.on("default/notes", "read"))
     with secure.client() as admin, secure.client(user) as searcher:
@@ -297,7 +299,8 @@ def test_a_cached_search_ends_with_the_permission(secure, query):
         assert searcher._session.search_cache.size_bytes == 0
 
 
-def test_a_cached_search_follows_an_erasure_in_a_hidden_ancestor(secure):
+def test_a_cached_search_follows_an_erasure_in_a_hidden_ancestor(secure, monkeypatch):
+    search_with_an_index(monkeypatch)
     secure.create_user("fork-searcher", Grant.on("search/fork", "read"))
     with secure.client() as admin, secure.client("fork-searcher") as searcher:
         for key in ("bill", "secret"):

@@ -166,6 +166,21 @@ def test_pages_share_one_snapshot(gateway):
     assert [hit["record"]["receipt"]["rank"] for hit in hits] == [2, 3]
 
 
+def test_the_pages_of_a_query_share_one_snapshot(gateway):
+    claims = [{"amount": 7000}, {"amount": 300}, {"amount": 9000, "scan": "x" * 100_000}]
+    puts = [put(f"claim/{n}", "claim", claim) for n, claim in enumerate(claims)]
+    first = gateway.call("commit", operations=puts)
+    wanted = {"agent_prefix": "claim/", "key": "claim", "where": {"amount": {"$gt": 5000}}}
+    order = {"order_by": "amount", "descending": True}
+    page = gateway.call("state/query", **wanted, **order, limit=1)
+    gateway.put("claim/1", "claim", {"amount": 6000})
+    rest = gateway.call("state/query", **wanted, **order, cursor=page["next"])
+    found = [(row["agent_id"], row["record"]["value"]) for row in page["records"] + rest["records"]]
+    assert (found, rest["next"]) == ([("claim/2", claims[2]), ("claim/0", claims[0])], None)
+    assert gateway.call("state/count", **wanted) == {"count": 3}
+    assert gateway.call("state/count", **wanted, at=first["committed_at"]) == {"count": 2}
+
+
 def test_a_repeated_commit_writes_nothing_even_though_its_reads_have_changed(gateway):
     receipt = gateway.call("state/get", agent_id="scout", key="steps")["receipt"]
     increment = {"op": "increment", "agent_id": "scout", "key": "steps"}

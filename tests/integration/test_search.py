@@ -27,6 +27,7 @@ from tests.helpers.embeddings import (
     reversed_bag_of_words,
     short_texts_only,
 )
+from tests.helpers.searches import search_with_an_index
 
 MEMORIES = {
     "allergy": "Ada is allergic to peanuts",
@@ -47,7 +48,8 @@ def client(cluster, agent_id):
 
 @pytest.fixture
 def builds(monkeypatch):
-    """The commits for which an index was built from a scan."""
+    """The commits for which an index was built from a scan. Every search uses one."""
+    search_with_an_index(monkeypatch)
     commits, create = [], search_index.SharedIndex
 
     def counting(index, since, through, head):
@@ -58,10 +60,17 @@ def builds(monkeypatch):
     return commits
 
 
+@pytest.fixture(params=["node", "index"])
+def ranked_by(request, monkeypatch):
+    if request.param == "index":
+        search_with_an_index(monkeypatch)
+
+
 def keys(hits):
     return [hit.key for hit in hits]
 
 
+@pytest.mark.usefixtures("ranked_by")
 def test_hits_are_records_with_scores(client, agent_id):
     (hit,) = client.search(agent_id, "What are her allergies? Peanuts?")
 
@@ -104,6 +113,7 @@ def test_an_index_of_another_history_is_not_used(client, agent_id, builds):
     assert len(builds) == 2
 
 
+@pytest.mark.usefixtures("ranked_by")
 def test_an_erasure_in_an_ancestor_reaches_other_clients(cluster, client, agent_id):
     fork = f"{agent_id}-fork"
     client.fork(agent_id, fork)
@@ -118,6 +128,7 @@ def test_an_erasure_in_an_ancestor_reaches_other_clients(cluster, client, agent_
         assert other.search(fork, "dog")[0].score == client.search(fork, "dog")[0].score
 
 
+@pytest.mark.usefixtures("ranked_by")
 def test_a_reused_name_does_not_keep_the_index_of_the_removed_agent(client, agent_id):
     client.search(agent_id, "dog")
     client.remove_agent(agent_id)
@@ -132,9 +143,10 @@ def test_a_hit_that_is_erased_during_the_search_is_not_returned(
     cluster, client, agent_id, monkeypatch
 ):
     read_hits = search_calls._read_hits
+    search_with_an_index(monkeypatch)
 
     def erase_first(*arguments):
-        monkeypatch.undo()
+        monkeypatch.setattr(search_calls, "_read_hits", read_hits)
         with cluster.client() as other:
             other.erase(agent_id, key="allergy")
         return read_hits(*arguments)
@@ -160,8 +172,7 @@ def test_only_a_search_by_words_builds_their_index(client, agent_id, builds):
     def found(query, mode):
         return keys(client.search(agent_id, query, embedder=EMBEDDER, mode=mode))
 
-    while not builds:  # The node ranks the first ones.
-        assert found("puppy", "semantic") == ["pet"]
+    assert found("puppy", "semantic") == ["pet"]
     without_words = cache.size_bytes
     assert found("peanuts", "keyword") == ["allergy"]
     assert cache.size_bytes > without_words + 50_000
@@ -170,6 +181,7 @@ def test_only_a_search_by_words_builds_their_index(client, agent_id, builds):
     assert len(builds) == 2
 
 
+@pytest.mark.usefixtures("ranked_by")
 def test_threads_share_an_index_while_they_write(client, agent_id):
     def write_and_find(number):
         client.put(agent_id, f"note/{number}", f"word{number:02}")

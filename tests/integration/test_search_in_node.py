@@ -1,17 +1,15 @@
-"""A semantic search that the node ranks, and when the client builds an index instead."""
+"""A search that the node ranks, and when the client builds an index instead."""
 
 import asyncio
 from random import Random
 
 import numpy as np
 import pytest
-from statehouse._calls import reads, search_index
-from statehouse._session.session import Session
-from statehouse.errors import PermissionDeniedError, ProtocolError
+from statehouse._calls import search_index, selection
+from statehouse.errors import PermissionDeniedError
 from statehouse.models import Grant
-from statehouse_proto.v2 import state_pb2
 
-from statehouse import AsyncStatehouse, Embedder, Statehouse
+from statehouse import AsyncStatehouse, Embedder
 from tests.helpers.secure_cluster import SecureCluster
 
 COUNT, DIMS = 400, 8
@@ -71,24 +69,36 @@ def builds(monkeypatch):
 
 @pytest.fixture
 def read_keys(monkeypatch):
-    keys, read = [], reads.stored_records
+    """The keys that were read in a further call."""
+    keys, read = [], selection.read_records
 
-    def counting(session, request):
-        keys.extend(request.keys)
-        return read(session, request)
+    def counting(session, request, names, at):
+        keys.extend(key for _, key in names)
+        return read(session, request, names, at)
 
-    monkeypatch.setattr(reads, "stored_records", counting)
+    monkeypatch.setattr(selection, "read_records", counting)
     return keys
 
 
-def test_the_first_searches_read_only_their_hits(client, agent_id, builds, read_keys):
-    results = [client.search(agent_id, "query", **SEMANTIC) for _ in range(3)]
-    assert (builds, read_keys) == ([], best(TEXTS) * 3)
-
-    results += [client.search(agent_id, "query", **SEMANTIC) for _ in range(2)]
-    assert len(builds) == 1
+def test_a_search_receives_its_hits_with_the_ranking(client, agent_id, builds, read_keys):
+    results = [client.search(agent_id, "query", **SEMANTIC) for _ in range(5)]
+    assert (builds, read_keys) == ([], [])
     assert all(hits == results[0] for hits in results)
+    assert [hit.key for hit in results[0]] == best(TEXTS)
     assert results[0][0].record.embedding == EMBEDDER.embed(results[0][0].value).embedding
+
+
+@pytest.mark.parametrize("query", ["text 7", "K39", "", "?", "\ud83d text", "text " * 20_000])
+def test_the_nodes_keywords_equal_those_of_an_index(client, agent_id, query):
+    hits = client.search(agent_id, query)
+    assert hits == client.search(agent_id, query, where=lambda _: True)
+
+
+def test_keywords_need_an_index_only_for_a_large_value(client, agent_id, builds):
+    assert (client.search(agent_id, "text 7")[0].key, builds) == ("k7", [])
+    client.put(agent_id, "large", "x " * 100_000 + "needle")
+    assert [hit.key for hit in client.search(agent_id, "needle")] == ["large"]
+    assert len(builds) == 1
 
 
 @pytest.mark.parametrize("limit", [0, 1, 300, 1024, 1025])
@@ -96,26 +106,10 @@ def test_any_limit(client, agent_id, limit):
     assert set(found(client, agent_id, limit=limit)) == set(best(TEXTS, limit))
 
 
-@pytest.mark.parametrize("capacity", [0, 100_000])
-def test_an_index_that_would_not_fit_is_never_built(client, agent_id, builds, capacity):
-    with Statehouse(client._config.endpoints[0], search_cache_bytes=capacity) as small:
-        assert [found(small, agent_id) for _ in range(6)] == [best(TEXTS)] * 6
-    assert builds == []
-
-
-def test_an_index_that_outgrows_the_cache_is_given_up(client, agent_id, builds):
-    more = {f"more{number}": f"more {number}" for number in range(1000)}
-    with Statehouse(client._config.endpoints[0], search_cache_bytes=400_000) as small:
-        assert [found(small, agent_id) for _ in range(4)] == [best(TEXTS)] * 4
-        fill(client, agent_id, more)
-        assert [found(small, agent_id) for _ in range(6)] == [best(TEXTS | more)] * 6
-    assert len(builds) == 1
-
-
 def test_the_node_ranks_a_state_before_the_index(client, agent_id, builds):
     before = client.head().commit_ts
     fill(client, agent_id, {"new": "query"})
-    assert [found(client, agent_id)[0] for _ in range(4)] == ["new"] * 4
+    assert found(client, agent_id, limit=2000)[0] == "new"
     assert found(client, agent_id, at=before) == best(TEXTS)
     assert len(builds) == 1
 
@@ -159,29 +153,17 @@ def test_another_models_records_are_counted_in_the_warning(client, agent_id, bui
 
 
 def test_a_hit_that_is_erased_after_the_ranking_is_replaced(cluster, client, agent_id, monkeypatch):
-    first, *others = best(TEXTS, 11)
-    read = reads.stored_records
+    ranking, read = best(TEXTS, 21), selection.read_records
 
-    def erase_and_read(session, request):
-        monkeypatch.undo()
-        with cluster.client() as eraser:
-            eraser.erase(agent_id, key=first)
-        return read(session, request)
+    def erase_and_read(session, request, names, at):
+        if names:
+            monkeypatch.undo()
+            with cluster.client() as eraser:
+                eraser.erase(agent_id, key=ranking[10])
+        return read(session, request, names, at)
 
-    monkeypatch.setattr(reads, "stored_records", erase_and_read)
-    assert found(client, agent_id) == others
-
-
-def test_a_node_that_cannot_rank_is_searched_with_an_index(client, agent_id, builds, monkeypatch):
-    collect = Session.collect
-
-    async def without_nearest(session, request, *arguments, **options):
-        if isinstance(request, state_pb2.NearestRequest):
-            raise ProtocolError("it does not know this call")
-        return await collect(session, request, *arguments, **options)
-
-    monkeypatch.setattr(Session, "collect", without_nearest)
-    assert (found(client, agent_id), len(builds)) == (best(TEXTS), 1)
+    monkeypatch.setattr(selection, "read_records", erase_and_read)
+    assert found(client, agent_id, where=lambda r: r.key not in ranking[:10]) == ranking[11:]
 
 
 def test_the_asyncio_client_with_verified_reads_from_followers(client, agent_id, builds):

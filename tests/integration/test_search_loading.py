@@ -14,10 +14,16 @@ from statehouse.errors import DeadlineExceededError
 from statehouse_proto.v2 import state_pb2
 
 from statehouse import AsyncStatehouse, Statehouse
+from tests.helpers.searches import search_with_an_index
 from tests.helpers.waiting import eventually
 
 KEYS = [f"{number:02}" for number in range(45)]
 PAGES = ["", "09", "19", "29", "39"]
+
+
+@pytest.fixture(autouse=True)
+def index(monkeypatch):
+    search_with_an_index(monkeypatch)
 
 
 @pytest.fixture

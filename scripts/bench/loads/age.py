@@ -21,7 +21,6 @@ import numpy as np
 import psutil
 import psycopg
 from deepagents import create_deep_agent
-from deepagents.backends import StoreBackend
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
@@ -39,7 +38,6 @@ from scripts.bench.loads.conversations import ENGLISH
 from statehouse import AsyncStatehouse, Statehouse, provenance
 
 DIMS: Final = 1536
-FILE_BYTES: Final = 3000
 MEMORIES_PER_CUSTOMER: Final = 20
 MESSAGES_PER_CUSTOMER: Final = 20
 LIVE_THREADS: Final = 20
@@ -47,16 +45,13 @@ KEPT_HISTORY: Final = timedelta(hours=1)
 _TIMEOUT_S: Final = 300
 _WRITES_PER_BATCH: Final = 50
 _REMOVALS_AT_ONCE: Final = 500
-_ADA: Final = ("memories", "ada")
-_FILES: Final = ("files", "ada")
-_CHUNKS: Final = ("chunks",)
 _THREAD: Final = {"configurable": {"thread_id": "deep"}}
 _WRONG_TEXT: Final = "without a receipt"
 _BYTES_RECEIVED: Final = struct.Struct("128xQ")
 """The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
 
 
-def _text(chars: int) -> str:
+def text(chars: int) -> str:
     start = random.randrange(len(ENGLISH) - chars)
     return ENGLISH[start : start + chars]
 
@@ -66,9 +61,12 @@ def _embed(texts: list[str]) -> list[list[float]]:
     return [generator.standard_normal(DIMS).round(4).tolist() for generator in generators]
 
 
+INDEX: Final = {"embed": _embed, "dims": DIMS, "fields": ["text"]}
+
+
 def lookup(order: str) -> str:
     """Look an order up."""
-    return _text(500)
+    return text(500)
 
 
 class _Model(BaseChatModel):
@@ -84,7 +82,7 @@ class _Model(BaseChatModel):
         return _Model(has_tools=True)
 
     def _generate(self, messages: list[Any], *_: Any, **_options: Any) -> ChatResult:
-        reply = AIMessage(_text(500))
+        reply = AIMessage(text(500))
         if self.has_tools and messages[-1].type == "human":
             call = {"name": "lookup", "args": {"order": "17"}}
             if messages[-1].text == "Plan":
@@ -98,7 +96,7 @@ def _graph(node: Callable[[MessagesState], Any], **persistence: Any) -> Any:
     return builder.compile(**persistence)
 
 
-def _expect(actual: object, expected: object) -> None:
+def expect(actual: object, expected: object) -> None:
     if actual != expected:
         raise BenchmarkError(f"a measured call returned {actual!r} instead of {expected!r}")
 
@@ -125,22 +123,21 @@ class Application:
         self._is_ours = endpoint["system"] == "statehouse"
         self._connection = ExitStack()
         self._agent = create_deep_agent(_Model(), [lookup])
-        self._turns = self._files = 0
+        self._turns = 0
 
     async def connect(self, namespace: str = "default", is_recording: bool = False) -> None:
         """Become a worker that has seen no data. One of PostgreSQL keeps nothing anyway."""
-        index = {"embed": _embed, "dims": DIMS, "fields": ["text"]}
         if self._is_ours:
             self.close()
             client = Statehouse(self._address, namespace=namespace, timeout=_TIMEOUT_S)
             self._client = self._connection.enter_context(client)
             self._saver = StatehouseSaver(client, record_requests=is_recording)
-            self._store = StatehouseStore(client, index=index)
+            self._store = StatehouseStore(client, index=INDEX)
         elif not hasattr(self, "_store"):
             options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
             connection = self._connection.enter_context(psycopg.connect(self._address, **options))
             self._saver = PostgresSaver(connection)
-            self._store = PostgresStore(connection, index=index)
+            self._store = PostgresStore(connection, index=INDEX)
             self._store.setup()
         self._agent = self._agent.copy({"checkpointer": self._saver})
         # A client opens its connections during its first calls.
@@ -150,9 +147,6 @@ class Application:
 
     def close(self) -> None:
         self._connection.close()
-
-    async def received_bytes(self) -> int:
-        return tcp_bytes_received()
 
     async def memory_mib(self) -> float:
         return psutil.Process().memory_info().rss / 2**20
@@ -182,21 +176,21 @@ class Application:
             await self.add_turns(end)
 
     async def turn(self) -> None:
-        self._agent.invoke({"messages": [_text(100) if self._turns else "Plan"]}, _THREAD)
+        self._agent.invoke({"messages": [text(100) if self._turns else "Plan"]}, _THREAD)
         self._turns += 1
 
     async def get_state(self) -> None:
         values = self._agent.get_state(_THREAD).values
-        _expect(len(values["messages"]), 4 * self._turns)
+        expect(len(values["messages"]), 4 * self._turns)
         # After some 500 turns, the agent also saves the messages that it summarizes in a file.
-        _expect("/plan.md" in values["files"], True)
+        expect("/plan.md" in values["files"], True)
 
     async def history(self) -> None:
-        _expect(len(list(self._agent.get_state_history(_THREAD, limit=10))), 10)
+        expect(len(list(self._agent.get_state_history(_THREAD, limit=10))), 10)
 
     async def filtered_history(self) -> None:
         states = self._agent.get_state_history(_THREAD, filter={"step": 1}, limit=1)
-        _expect([state.metadata["step"] for state in states], [1])
+        expect([state.metadata["step"] for state in states], [1])
 
     # -- A chat without delta channels, whose turn is so cheap that any added work shows
 
@@ -207,56 +201,7 @@ class Application:
         await self.chat_turn()
 
     async def chat_turn(self) -> None:
-        self._chat.invoke({"messages": [_text(100)]}, self._chat_config)
-
-    # -- The store
-
-    async def add_files(self, start: int, end: int) -> None:
-        files = {f"/{number}.md": _text(FILE_BYTES) for number in range(start, end)}
-        values = {path: {"content": text, "encoding": "utf-8"} for path, text in files.items()}
-        self._put([PutOp(_FILES, path, value, index=False) for path, value in values.items()])
-        self._files = end
-
-    async def ls(self) -> None:
-        listing = StoreBackend(store=self._store, namespace=lambda _: _FILES).ls("/")
-        _expect(len({entry["path"] for entry in listing.entries}), self._files)
-
-    async def add_memories(self, start: int, end: int) -> None:
-        values = ({"text": _text(200), "is_rare": n == 0} for n in range(start, end))
-        self._put([PutOp(_ADA, f"m{n}", value) for n, value in enumerate(values, start)])
-
-    async def rare_filter(self) -> None:
-        _expect([item.key for item in self._store.search(_ADA, filter={"is_rare": True})], ["m0"])
-
-    async def semantic_search(self) -> None:
-        _expect(len(self._store.search(_ADA, query="my order", limit=5)), 5)
-
-    async def add_small_items(self, start: int, end: int) -> None:
-        values = ({"text": _text(200), "source": f"file{n // 10}"} for n in range(start, end))
-        self._put([PutOp(_CHUNKS, f"c{n}", value, False) for n, value in enumerate(values, start)])
-
-    async def items_of_a_file(self) -> None:
-        source = f"file{random.randrange(10)}"
-        _expect(len(self._store.search(_CHUNKS, filter={"source": source}, limit=100)), 10)
-
-    async def add_chunks(self, start: int, end: int) -> None:
-        if not self._is_ours:
-            self._store.conn.execute("DROP INDEX IF EXISTS store_vectors_embedding_idx")
-        values = ({"text": _text(900), "source": f"file{n % 50}"} for n in range(start, end))
-        self._put([PutOp(_CHUNKS, f"c{n}", value) for n, value in enumerate(values, start)])
-
-    async def search_chunks(self) -> None:
-        _expect(len(self._store.search(_CHUNKS, query="my order")), 10)
-
-    async def search_chunks_of_a_file(self) -> None:
-        _expect(len(self._store.search(_CHUNKS, query="my order", filter={"source": "file7"})), 10)
-
-    async def add_users(self, start: int, end: int) -> None:
-        namespaces = [(f"user-{number}", "memories") for number in range(start, end)]
-        self._put([PutOp(namespace, "m", {"text": _text(200)}, False) for namespace in namespaces])
-
-    async def search_all_users(self) -> None:
-        _expect(len(self._store.search(())), 10)
+        self._chat.invoke({"messages": [text(100)]}, self._chat_config)
 
     # -- A worker that serves one customer after another
 
@@ -265,16 +210,16 @@ class Application:
 
         def answer(state: MessagesState) -> dict[str, Any]:
             namespace = ("memories", get_config()["configurable"]["user_id"])
-            _expect(len(get_store().search(namespace, query="my order", limit=3)), 3)
+            expect(len(get_store().search(namespace, query="my order", limit=3)), 3)
             return {"messages": [model.invoke(state["messages"])]}
 
         bot = _graph(answer, checkpointer=self._saver, store=self._store)
         for user in (f"user-{number}" for number in range(start, end)):
             keys = map(str, range(MEMORIES_PER_CUSTOMER))
-            self._put([PutOp(("memories", user), key, {"text": _text(200)}) for key in keys])
+            self._put([PutOp(("memories", user), key, {"text": text(200)}) for key in keys])
             roles = [AIMessage, HumanMessage] * (MESSAGES_PER_CUSTOMER // 2)
             config = {"configurable": {"thread_id": user, "user_id": user}}
-            messages = [role(_text(300)) for role in roles]
+            messages = [role(text(300)) for role in roles]
             bot.invoke({"messages": messages}, config, durability="exit")
 
     # -- A trace beside removed threads
@@ -309,7 +254,7 @@ class Application:
 
     async def trace(self) -> None:
         trace = provenance.trace(self._client, _WRONG_TEXT, thread="live-0")
-        _expect([row.thread_id for row in trace.threads], ["live-0"])
+        expect([row.thread_id for row in trace.threads], ["live-0"])
 
 
 @asynccontextmanager

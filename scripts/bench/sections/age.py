@@ -9,11 +9,10 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 from uuid import uuid4
@@ -23,7 +22,7 @@ from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 
 from scripts.bench import checkout, workers
 from scripts.bench.errors import BenchmarkError, SkippedError
-from scripts.bench.loads.age import FILE_BYTES, KEPT_HISTORY, application
+from scripts.bench.loads.age import KEPT_HISTORY, application
 from scripts.bench.machine import cpu_clock
 from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import ROOT, Run, Samples, log
@@ -38,8 +37,6 @@ ERASURES_PER_DAY: Final = 80
 """20 customers, each with three threads and a memory."""
 MINUTES_PER_DAY: Final = 24 * 60
 CUSTOMERS_PER_CALL: Final = 300
-WARM_UP_CALLS: Final = 3
-"""After the first. A client builds its index at its fourth semantic search."""
 IDLE_PROBE_S: Final = 0.3
 IDLE_CPU_S: Final = 0.01
 IDLE_PROBES_MAX: Final = 100
@@ -51,50 +48,6 @@ print(time.process_time(), open("/proc/self/status").read())
 sys.exit(status)
 """
 """Runs statehousectl. The peak memory that `wait4` returns would include the parent's."""
-
-
-class Dimension(NamedTuple):
-    """Something that grows, and the calls that are measured at each size."""
-
-    title: str
-    add: str
-    """The method of `Application` that grows it."""
-    sizes: tuple[int, ...]
-    quick_sizes: tuple[int, ...]
-    calls: Mapping[str, str]
-    """The name of each row, by the method that it measures."""
-    is_repeated: bool = False
-    """Whether each call also has a row for a worker that has made it often."""
-    repeated_target: Target | None = None
-
-
-DIMENSIONS: Final = (
-    Dimension("{:,} files", "add_files", (100, 3000), (50, 300), {"ls": "deepagents' `ls`"}),
-    Dimension(
-        "{:,} memories of a user",
-        "add_memories",
-        (100, 1000),
-        (20, 100),
-        {"rare_filter": "a rare filter", "semantic_search": "a semantic search"},
-        is_repeated=True,
-    ),
-    Dimension(
-        "{:,} small items",
-        "add_small_items",
-        (10_000,),
-        (1500,),
-        {"items_of_a_file": "a rare filter"},
-        is_repeated=True,
-        repeated_target=Target(5, POSTGRESQL),
-    ),
-    Dimension(
-        "{:,} users' namespaces",
-        "add_users",
-        (100, 1000),
-        (20, 100),
-        {"search_all_users": "a search of all"},
-    ),
-)
 
 
 class System(NamedTuple):
@@ -153,6 +106,7 @@ def started(
     postgres: str | None = None,
     clock_offset_s: int = 0,
     variables: Mapping[str, str] | None = None,
+    load: Callable[..., object] = application,
 ) -> Iterator[dict[str, System]]:
     """Start each system with new data and a new application, which gets these `variables`."""
     servers: dict[str, Server] = {
@@ -168,7 +122,7 @@ def started(
             stack.enter_context(Worker(releases.get(name, ROOT), variables)) for name in servers
         ]
         yield {
-            name: System(server, Load([process], application, server.endpoint()))
+            name: System(server, Load([process], load, server.endpoint()))
             for (name, server), process in zip(servers.items(), processes, strict=True)
         }
 
@@ -193,75 +147,26 @@ def settle(systems: Mapping[str, System]) -> None:
 
 def _sample(system: System, method: str) -> dict[str, float]:
     server, load = system
-    (before_bytes,) = load.call("received_bytes")
     clock = cpu_clock([*server.pids, *load.pids])
     before_s = clock()
     load.call(method)
-    used_s = clock() - before_s
-    (after_bytes,) = load.call("received_bytes")
-    return {"ms": used_s * 1000, "MB": (after_bytes - before_bytes) / 1e6}
+    return {"ms": (clock() - before_s) * 1000}
 
 
-def sample_cold(
-    system: System, method: str, namespace: str, repeat: bool = False
-) -> dict[str, float]:
+def sample_cold(system: System, method: str, namespace: str) -> dict[str, float]:
     system.load.call("connect", namespace)
-    sample = _sample(system, method)
-    if repeat:
-        for _ in range(WARM_UP_CALLS):
-            system.load.call(method)
-        sample["repeated ms"] = _sample(system, method)["ms"]
-    return sample
+    return _sample(system, method)
 
 
 def cold_calls(
-    run: Run,
-    systems: Mapping[str, System],
-    method: str,
-    namespace: str = "default",
-    *,
-    repeat: bool = False,
+    run: Run, systems: Mapping[str, System], method: str, namespace: str = "default"
 ) -> dict[str, Samples]:
     """Measure a call by workers that have not seen the data, on servers that have."""
     call_all(systems, method)
     samplers = {
-        name: partial(sample_cold, system, method, namespace, repeat)
-        for name, system in systems.items()
+        name: partial(sample_cold, system, method, namespace) for name, system in systems.items()
     }
     return run.paired(samplers, at_full_load=True)
-
-
-def _grow(run: Run, systems: Mapping[str, System], dimension: Dimension) -> Iterator[Row]:
-    """Add data up to each of a dimension's sizes, and measure its calls there."""
-    sizes = dimension.quick_sizes if run.quick else dimension.sizes
-    rows: dict[str, list[Row]] = {method: [] for method in dimension.calls}
-    for start, size in pairwise((0, *sizes)):
-        title = dimension.title.format(size)
-        log(title)
-        call_all(systems, "connect")
-        call_all(systems, dimension.add, start, size)
-        settle(systems)
-        for method, name in dimension.calls.items():
-            samples = cold_calls(run, systems, method, repeat=dimension.is_repeated)
-            rows[method].append(Row(f"{title}: {name}", "ms", samples["ms"]))
-            if dimension.is_repeated:
-                target = dimension.repeated_target if size == sizes[-1] else None
-                repeated = Row(f"{title}: {name}, repeated", "ms", samples["repeated ms"], target)
-                rows[method].append(repeated)
-            if method == "ls" and size == sizes[-1]:
-                target = Target(2 * size * FILE_BYTES / 1e6)
-                rows[method].append(Row(f"{title}: what it receives", "MB", samples["MB"], target))
-    for of_method in rows.values():
-        yield from of_method
-
-
-def _calls(run: Run, releases: Releases, postgres: str | None) -> Iterator[Row]:
-    *others, users = DIMENSIONS
-    # A search of all namespaces must not find the other dimensions' data.
-    for dimensions in (others, [users]):
-        with started(run, releases, postgres) as systems:
-            for dimension in dimensions:
-                yield from _grow(run, systems, dimension)
 
 
 def _memory_mib(systems: Mapping[str, System]) -> Samples:
@@ -373,7 +278,6 @@ def _erasure_log(run: Run, releases: Releases) -> Iterator[Row]:
 
 def measure(run: Run) -> Iterator[Row]:
     releases, postgres = find_systems(run)
-    yield from _calls(run, releases, postgres)
     yield from _worker_memory(run, releases, postgres)
     yield from _trace(run, releases)
     yield from _erasure_log(run, releases)

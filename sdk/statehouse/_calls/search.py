@@ -8,18 +8,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, Final, TypeVar, get_args
+from typing import Final, TypeVar, get_args
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import reads, search_in_node, search_index
 from statehouse._calls.search_index import SharedIndex, Source, compute
-from statehouse._search import same_model
+from statehouse._search import hints, same_model
 from statehouse._search.embedder import Embedder
 from statehouse._search.index import Index, Schema, Unconfirmed
 from statehouse._search.refusals import BATCH_RECORDS, Unembedded, embed_accepted
 from statehouse._search.text import key_and_value
-from statehouse._search.values import StoredValue, ValueIndex
 from statehouse._session.session import Session
 from statehouse._values import callbacks
 from statehouse._values.embedding import Embedding
@@ -42,12 +41,12 @@ class Search:
     namespace: str
     agent_id: str
     query: str
-    prefix: str
-    limit: int
-    embedder: Embedder | None
-    mode: SearchMode | None
-    text: Callable[[StateResult], str | None] | None
-    where: Callable[[StateResult], object] | None
+    prefix: str = ""
+    limit: int = 10
+    embedder: Embedder | None = None
+    mode: SearchMode | None = None
+    text: Callable[[StateResult], str | None] | None = None
+    where: Callable[[StateResult], object] | None = None
     distinct: Callable[[StateResult], Hashable] | None = None
     verified: bool | Head = False
     embed_missing: Callable[[StateResult], Sequence[str]] | None = None
@@ -105,8 +104,9 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
     if vector and query.embedder is not None:
         complete = partial(_complete_vectors, session, query.source, query.embedder)
     with _dropping_if_denied(session, query.source):
-        if found := await _try_in_node(session, query, vector, at):
-            return found
+        has_index = await _has_index(session, query.source, at)
+        if not has_index and (found := await _try_in_node(session, query, vector, at)):
+            return [hit for _, hit in found.hits], found.served_at
         for attempt in range(_ATTEMPTS_MAX):
             ranked, commit_ts = await _use_index(session, query.source, at, rank, complete)
             hits = await _read_hits(session, query.source, ranked, commit_ts)
@@ -119,18 +119,15 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
     raise StatehouseError(f"the hits changed during each of {_ATTEMPTS_MAX} searches; search again")
 
 
-async def values(session: Session, source: Source, at: At | None) -> tuple[list[StoredValue], int]:
-    """Return all values of a source that has no schema, newest first, and their commit_ts."""
-    with _dropping_if_denied(session, source):
-        stored, commit_ts = await _use_index(session, source, at, ValueIndex.newest)
-        await _read_hits(session, source, [], commit_ts)
-    return stored, commit_ts
+async def search_agents(
+    session: Session, query: Search, at: At | None
+) -> list[tuple[str, SearchHit]] | None:
+    """Search all agents whose ids begin with that of the query. Each hit comes with its agent.
 
-
-async def known_values(session: Session, source: Source, limit: int) -> list[StoredValue] | None:
-    """Return the newest values that the session has, without a call. None if it has no index."""
-    shared: SharedIndex | None = session.search_cache.shared(source.cache_key)
-    return None if shared is None else shared.index.newest(limit)
+    Return None if the node cannot rank them, so that each must be searched by itself.
+    """
+    found = await _try_in_node(session, query, await _query_vector(session, query), at, True)
+    return found.hits if found else None
 
 
 @contextmanager
@@ -151,24 +148,39 @@ async def _query_vector(session: Session, query: Search) -> bytes:
     return await embedder._query_vector(query.query, session.is_blocking)
 
 
+async def _has_index(session: Session, source: Source, at: At | None) -> bool:
+    """Return whether an earlier search has needed an index, which is not newer than a point."""
+    if (shared := session.search_cache.shared(source.cache_key)) is None:
+        return False
+    if at is not None and not isinstance(at, int):
+        at = (await search_index.resolve(session, source, at)).commit_ts
+    return at is None or at >= shared.since
+
+
 async def _try_in_node(
-    session: Session, query: Search, vector: bytes, at: At | None
-) -> tuple[list[SearchHit], int] | None:
-    """Keyword scores and `distinct` depend on all records, so they always need an index."""
-    if query.embedder is None or not vector or query.mode != "semantic" or query.distinct:
+    session: Session, query: Search, vector: bytes, at: At | None, is_agent_prefix: bool = False
+) -> search_in_node.Found | None:
+    """Hybrid scores, `distinct` and the caller's own keywords depend on all records."""
+    if query.distinct:
         return None
-    top_hits = partial(_top_hits, query, vector)
-    nearest = search_in_node.Query(
-        query.source, query.schema, query.embedder, vector, query.limit, query.where, top_hits
-    )
-    return await search_in_node.search(session, nearest, at)
+    target = search_in_node.Target(query.source, is_agent_prefix, query.limit, query.where)
+    if vector and query.embedder is not None and query.mode == "semantic":
+        semantic = search_in_node.Semantic(
+            query.embedder, vector, partial(_top_hits, query, vector)
+        )
+        return await search_in_node.by_vector(session, target, semantic, at)
+    has_own_text = not isinstance(query.text, hints.KnownText | None)
+    has_own_filter = not isinstance(query.where, hints.Where | None)
+    if vector or has_own_text or has_own_filter:
+        return None
+    return await search_in_node.by_keywords(session, target, query.query, at)
 
 
 async def _use_index(
     session: Session,
     source: Source,
     at: At | None,
-    use: Callable[[Any], Result],
+    use: Callable[[Index], Result],
     complete: Callable[[SharedIndex], Awaitable[None]] | None = None,
 ) -> tuple[Result, int]:
     """Return `use(index)` as of a point, or by default as of now, and the index's commit_ts."""
@@ -211,8 +223,7 @@ async def _complete_vectors(
 
     Only the index keeps the results.
     """
-    index: Index = shared.index
-    is_blocking = session.is_blocking
+    index, is_blocking = shared.index, session.is_blocking
 
     def next_batch() -> list[Unembedded] | Unconfirmed | None:
         return index.unembedded(BATCH_RECORDS) or index.unconfirmed(BATCH_RECORDS)

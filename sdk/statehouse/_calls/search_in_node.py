@@ -1,263 +1,304 @@
-"""A semantic search that downloads only the records that may be hits.
+"""Searches that the node ranks, so that the client downloads only what may be a hit.
 
-The node scores every vector, and names the best keys and those that it could not score. The client
-reads them, best first, into a small `Index`, until no unread record can be among the hits. That
-index decides as a full one would, so the results are the same.
+For a semantic search, the node names the best keys and those that it could not score. The client
+reads them, best first, into a small `Index` for each agent, until no unread record can be among the
+hits. Those indexes decide as full ones would, so the results are the same.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple
+from itertools import repeat
+from typing import Any, Final, NamedTuple
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._calls import reads, search_index
+from statehouse._calls import reads, selection
 from statehouse._calls.search_index import Source, compute
+from statehouse._calls.selection import Name
 from statehouse._search import hints, same_model
 from statehouse._search.embedder import Embedder
-from statehouse._search.index import Index, Schema, estimated_bytes
+from statehouse._search.index import Index
 from statehouse._search.refusals import BATCH_RECORDS, Unembedded, embed_accepted
 from statehouse._session.session import Session
 from statehouse._shared import conditions
+from statehouse._shared.words import cut_query
 from statehouse._values.embedding import Embedding
 from statehouse._wire import decode
-from statehouse.errors import ProtocolError
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.search import SearchHit
 from statehouse.models.state import At, StateResult
 
-_SEARCHES_BEFORE_INDEX: Final = 3
-"""A process that has searched a prefix so often is likely to go on, and an index is faster."""
 _CANDIDATES_MIN: Final = 256
 """Keys to ask for. They are cheap, and the client's functions may reject many."""
 _WARNING_SAMPLE_RECORDS: Final = 8
 """Records to read of a group that matters only for a warning."""
-_USAGE_BYTES: Final = 1000
+
+_Embeddings = dict[tuple[str, ...], Embedding | None]
+"""What a search has computed for `embed_missing`, by texts."""
 
 
-class Query(NamedTuple):
-    """A semantic search. `top_hits` returns the best `limit` hits of an index."""
+class Target(NamedTuple):
+    """What is searched. With `is_agent_prefix`, the source's agent id is a prefix."""
 
     source: Source
-    schema: Schema
-    embedder: Embedder
-    vector: bytes
+    is_agent_prefix: bool
     limit: int
     where: Callable[[StateResult], object] | None
+
+
+class Found(NamedTuple):
+    """The hits, each with its agent, and the commit_ts that was searched."""
+
+    hits: list[tuple[str, SearchHit]]
+    served_at: int
+
+
+class Semantic(NamedTuple):
+    """A semantic query. `top_hits` returns the best hits of an index, up to the limit."""
+
+    embedder: Embedder
+    vector: bytes
     top_hits: Callable[[Index], list[SearchHit]]
 
 
-@dataclass
-class _Usage:
-    """What a session remembers of a source that it has no index of."""
-
-    searches: int = 0
-    index_bytes: int = 0
-    """An estimate of the index's size."""
-    embeddings: dict[tuple[str, ...], Embedding | None] = field(default_factory=dict)
-    """What the last search computed for `embed_missing`, by texts."""
-
-    @property
-    def size_bytes(self) -> int:
-        text_bytes = sum(len(text) for texts in self.embeddings for text in texts)
-        vector_bytes = sum(len(each.data) for each in self.embeddings.values() if each)
-        return _USAGE_BYTES + text_bytes + vector_bytes
-
-
-async def search(
-    session: Session, query: Query, at: At | None
-) -> tuple[list[SearchHit], int] | None:
-    """Return the hits and the commit_ts that was searched, or None if an index must be used."""
-    cache, key = session.search_cache, _usage_key(query.source)
-    generation, usage = cache.generation, cache.get(key) or _Usage()
-    if query.limit > GET_MANY_KEYS_MAX:
+async def by_keywords(session: Session, target: Target, query: str, at: At | None) -> Found | None:
+    """Return the hits, or None if an index must be used. The node's scores equal an index's."""
+    if target.limit > selection.RECORDS_MAX:
         return None
-    if (shared := cache.shared(query.source.cache_key)) is not None:
-        if not await _is_before(session, query.source, at, shared.since):
+    is_fact_text = isinstance(target.source.schema.text, hints.FactText)
+    request = _request(target, at, keywords=cut_query(query), fact_text=is_fact_text)
+    while True:
+        response = await selection.select(session, request)
+        if response.selected.needs_index:
             return None
-    elif usage.searches >= _SEARCHES_BEFORE_INDEX and usage.index_bytes <= cache.capacity_bytes:
-        # If the index is evicted or outgrows the cache, the node ranks again.
-        cache.discard(key)
-        return None
+        hits = _keyword_hits(request, response, target.where)
+        limit = request.selection.limit
+        if len(hits) >= target.limit or len(response.selected.ranking.keys) < limit:
+            return Found(hits[: target.limit], response.served_at)
+        if limit >= _CANDIDATES_MIN:
+            return None
+        request.selection.limit = _CANDIDATES_MIN
+        request.at.commit_ts = response.served_at
 
-    candidates = await _nominate(session, query, at, usage)
+
+def _keyword_hits(
+    request: state.ScanRequest,
+    response: state.ScanResponse,
+    where: Callable[[StateResult], object] | None,
+) -> list[tuple[str, SearchHit]]:
+    ranking, hits = response.selected.ranking, []
+    scores = dict(zip(_names_in(ranking, request), ranking.scores, strict=True))
+    for record in response.records:
+        agent_id, key = selection.name_of(request, record)
+        result = decode.result_of(record, response.served_at)
+        if where is None or where(result):
+            hits.append((agent_id, SearchHit(result, scores[agent_id, key])))
+    return hits
+
+
+async def by_vector(
+    session: Session, target: Target, query: Semantic, at: At | None
+) -> Found | None:
+    """Return the hits, or None if an index must be used."""
+    if target.limit > GET_MANY_KEYS_MAX:
+        return None
+    cache, key = session.search_cache, _embeddings_key(target.source)
+    generation = cache.generation
+    candidates = await _nominate(session, target, query, at, cache.get(key) or {})
     if candidates is None or (hits := await candidates.hits()) is None:
         return None
     candidates.warn_of_skipped()
-    ranking = candidates.ranking
-    usage.searches += 1
-    usage.index_bytes = estimated_bytes(ranking.scanned_records, ranking.scanned_bytes)
-    usage.embeddings = candidates.embeddings
-    cache.put(key, usage, usage.size_bytes, generation)
-    return hits, ranking.served_at
+    if embeddings := candidates.embeddings:
+        cache.put(key, embeddings, _size_bytes(embeddings), generation)
+    else:
+        cache.discard(key)
+    return Found(hits, candidates.served_at)
 
 
 def forget(session: Session, source: Source) -> None:
     """Drop what the session has kept of a source's texts."""
-    session.search_cache.discard(_usage_key(source))
+    session.search_cache.discard(_embeddings_key(source))
 
 
-def _usage_key(source: Source) -> Hashable:
-    return _Usage, source.cache_key
+def _embeddings_key(source: Source) -> Hashable:
+    return Embedding, source.cache_key
 
 
-async def _is_before(session: Session, source: Source, at: At | None, commit_ts: int) -> bool:
-    if at is None:
-        return False
-    if not isinstance(at, int):
-        at = (await search_index.resolve(session, source, at)).commit_ts
-    return at < commit_ts
+def _size_bytes(embeddings: _Embeddings) -> int:
+    text_bytes = sum(len(text) for texts in embeddings for text in texts)
+    return text_bytes + sum(len(each.data) for each in embeddings.values() if each)
+
+
+def _request(target: Target, at: At | None, **order: Any) -> state.ScanRequest:
+    source, where = target.source, target.where
+    return selection.selecting(
+        source.request(state.ScanRequest, prefix=source.prefix, at=at, verified=source.verified),
+        source.agent_id,
+        is_agent_prefix=target.is_agent_prefix,
+        only_items=isinstance(source.schema.text, hints.ItemText),
+        conditions=conditions.encode_for_node(
+            where.conditions if isinstance(where, hints.Where) else ()
+        ),
+        limit=target.limit,
+        **order,
+    )
+
+
+def _names_in(
+    listing: state.NearestResponse | state.UnrankedKeys, request: state.ScanRequest
+) -> list[Name]:
+    return list(zip(listing.agent_ids or repeat(request.agent_id), listing.keys, strict=False))
 
 
 async def _nominate(
-    session: Session, query: Query, at: At | None, usage: _Usage
+    session: Session, target: Target, query: Semantic, at: At | None, known: _Embeddings
 ) -> "_Candidates | None":
     """Let the node rank, and read what it could not. Return None if that is too much."""
-    known_embeddings = usage.embeddings
     while True:
-        names = same_model.accepted_names(query.embedder)
-        ranking = await _ranking(session, query, at, names)
-        if ranking is None or ranking.has_unlisted_groups:
+        models = same_model.accepted_names(query.embedder)
+        request = _request(target, at, nearest=_nearest(target, query, models))
+        response = await selection.select(session, request)
+        ranking = response.selected.ranking
+        if ranking.has_unlisted_groups:
             return None
-        if any(_needs_embedding(query, each) and _is_cut(each) for each in ranking.unranked):
+        if any(_needs_embedding(target, each) and _is_cut(each) for each in ranking.unranked):
             return None
-        candidates = _Candidates(session, query, ranking)
-        await candidates.read_unranked(known_embeddings)
+        candidates = _Candidates(session, target, query, request, response)
+        await candidates.read_unranked(known)
         if not candidates.lacks_usable_vectors():
             return candidates
-        if same_model.accepted_names(query.embedder) == names:
+        if same_model.accepted_names(query.embedder) == models:
             return None  # The sample was inconclusive, so each record must be compared.
-        at, known_embeddings = ranking.served_at, candidates.embeddings
+        at, known = response.served_at, candidates.embeddings
 
 
-async def _ranking(
-    session: Session, query: Query, at: At | None, models: Sequence[str]
-) -> state.NearestResponse | None:
-    """Return the node's messages as one, or None if its release does not rank."""
-    source = query.source
-    request = source.request(
-        state.NearestRequest,
-        prefix=source.prefix,
-        at=at,
-        vector=query.vector,
-        models=models,
-        limit=min(max(2 * query.limit, _CANDIDATES_MIN), GET_MANY_KEYS_MAX),
-        verified=source.verified,
-    )
-    if isinstance(query.where, hints.Where):
-        request.conditions.extend(conditions.encode_for_node(query.where.conditions))
-    if isinstance(embed_missing := query.schema.embed_missing, hints.EmbedMissing):
-        request.wanted_mark = embed_missing.wanted_mark
-        request.unwanted_mark = embed_missing.unwanted_mark
-    try:
-        responses = await session.collect(request)
-    except ProtocolError:
-        return None
-    ranking = state.NearestResponse()
-    for response in responses:
-        ranking.MergeFrom(response)
-    return ranking
+def _nearest(target: Target, query: Semantic, models: Sequence[str]) -> state.NearestRequest:
+    limit = min(max(2 * target.limit, _CANDIDATES_MIN), GET_MANY_KEYS_MAX)
+    nearest = state.NearestRequest(vector=query.vector, models=models, limit=limit)
+    if isinstance(embed_missing := target.source.schema.embed_missing, hints.EmbedMissing):
+        nearest.wanted_mark = embed_missing.wanted_mark
+        nearest.unwanted_mark = embed_missing.unwanted_mark
+    return nearest
 
 
 def _is_cut(group: state.UnrankedKeys) -> bool:
     return group.count > len(group.keys)
 
 
-def _needs_embedding(query: Query, group: state.UnrankedKeys) -> bool:
-    return group.is_wanted and query.schema.embed_missing is not None
+def _needs_embedding(target: Target, group: state.UnrankedKeys) -> bool:
+    return group.is_wanted and target.source.schema.embed_missing is not None
 
 
 class _Candidates:
     """The records of one ranking that have been read so far."""
 
-    def __init__(self, session: Session, query: Query, ranking: state.NearestResponse) -> None:
-        self.ranking = ranking
-        self.embeddings: dict[tuple[str, ...], Embedding | None] = {}
+    def __init__(
+        self,
+        session: Session,
+        target: Target,
+        query: Semantic,
+        request: state.ScanRequest,
+        response: state.ScanResponse,
+    ) -> None:
+        self.served_at = response.served_at
+        self.embeddings: _Embeddings = {}
         self._session = session
+        self._target = target
         self._query = query
-        self._index = Index(query.schema, has_words=False)
-        self._records: dict[str, StateResult] = {}
-        self._samples = [(group, self._keys_to_read(group)) for group in ranking.unranked]
+        self._request = request
+        self._ranking = response.selected.ranking
+        self._received = {selection.name_of(request, each): each for each in response.records}
+        self._indexes: dict[str, Index] = defaultdict(
+            partial(Index, target.source.schema, has_words=False)
+        )
+        self._records: dict[Name, StateResult] = {}
+        self._samples = [(group, self._names_to_read(group)) for group in self._ranking.unranked]
 
-    async def read_unranked(self, known: dict[tuple[str, ...], Embedding | None]) -> None:
+    async def read_unranked(self, known: _Embeddings) -> None:
         """Read records that the node could not score, and embed those that need it."""
-        for _, keys in self._samples:
-            await self._read(keys)
-        while batch := self._index.unembedded(BATCH_RECORDS):
-            await self._embed(batch, known)
+        await self._read([name for _, names in self._samples for name in names])
+        for index in self._indexes.values():
+            while batch := index.unembedded(BATCH_RECORDS):
+                await self._embed(index, batch, known)
         await self._confirm_models()
 
     def lacks_usable_vectors(self) -> bool:
         """Return whether unread records of another model name may have this model's vectors."""
         return any(
-            self._may_be_own(group) and group.count > len(keys) for group, keys in self._samples
+            self._may_be_own(group) and group.count > len(names) for group, names in self._samples
         )
 
-    async def hits(self) -> list[SearchHit] | None:
+    async def hits(self) -> list[tuple[str, SearchHit]] | None:
         """Read ranked records until the hits are certain. Return None if the keys run out."""
-        ranking, limit, count = self.ranking, self._query.limit, 0
+        ranking, limit, count = self._ranking, self._target.limit, 0
+        ranked = _names_in(ranking, self._request)
         while True:
-            keys = ranking.keys[count : max(4 * count, limit)]
-            count += len(keys)
-            await self._read(keys)
+            names = ranked[count : max(4 * count, limit)]
+            count += len(names)
+            await self._read(names)
             await self._confirm_models()
-            hits = await compute(self._session, self._query.top_hits, self._index)
-            if count == ranking.ranked_records or self._are_certain(hits, count):
-                return [SearchHit(self._records[hit.key], hit.score) for hit in hits]
-            if count == len(ranking.keys):
+            best = await compute(self._session, self._best)
+            if count == ranking.ranked_records or self._are_certain(best, ranked[:count]):
+                return [(name[0], SearchHit(self._records[name], -rank)) for rank, name in best]
+            if count == len(ranked):
                 return None
 
     def warn_of_skipped(self) -> None:
         """Warn as a full index would. A group's unread records count like its sample."""
-        counts: Counter[tuple[str, int] | None] = self._index.skipped_models()
-        for group, keys in self._samples:
-            if any(map(self._index.is_skipped, keys)):
-                counts[(group.model, group.dims) if group.dims else None] += group.count - len(keys)
+        counts: Counter[tuple[str, int] | None] = Counter()
+        for index in self._indexes.values():
+            counts += index.skipped_models()
+        for group, names in self._samples:
+            if any(self._indexes[agent_id].is_skipped(key) for agent_id, key in names):
+                stored = (group.model, group.dims) if group.dims else None
+                counts[stored] += group.count - len(names)
+        agent_id = self._request.agent_id + ("*" if self._target.is_agent_prefix else "")
         for stored, count in counts.items():
-            self._query.embedder._warn_of_skipped(self._query.source.agent_id, stored, count)
+            self._query.embedder._warn_of_skipped(agent_id, stored, count)
 
-    def _keys_to_read(self, group: state.UnrankedKeys) -> Sequence[str]:
-        if _needs_embedding(self._query, group):
-            return group.keys
-        return group.keys[: BATCH_RECORDS if self._may_be_own(group) else _WARNING_SAMPLE_RECORDS]
+    def _best(self) -> list[tuple[float, Name]]:
+        """Return the negated scores and the names of the hits so far."""
+        ranks = [
+            (-hit.score, (agent_id, hit.key))
+            for agent_id, index in self._indexes.items()
+            for hit in self._query.top_hits(index)
+        ]
+        return sorted(ranks)[: self._target.limit]
+
+    def _are_certain(self, best: list[tuple[float, Name]], read: list[Name]) -> bool:
+        """A hit that the node did not score may still be worse than the next unread record."""
+        if len(best) < self._target.limit:
+            return False
+        return not best or best[-1] <= (-self._ranking.scores[len(read) - 1], read[-1])
+
+    def _names_to_read(self, group: state.UnrankedKeys) -> list[Name]:
+        names = _names_in(group, self._request)
+        if _needs_embedding(self._target, group):
+            return names
+        return names[: BATCH_RECORDS if self._may_be_own(group) else _WARNING_SAMPLE_RECORDS]
 
     def _may_be_own(self, group: state.UnrankedKeys) -> bool:
         embedder = self._query.embedder
         return group.dims == embedder.dims and not same_model.has_rejected(embedder, group.model)
 
-    def _are_certain(self, hits: list[SearchHit], read_count: int) -> bool:
-        """A hit that the node did not score may still be worse than the next unread record."""
-        if len(hits) < self._query.limit:
-            return False
-        if not hits:
-            return True
-        last_read = -self.ranking.scores[read_count - 1], self.ranking.keys[read_count - 1]
-        return (-hits[-1].score, hits[-1].key) <= last_read
-
-    async def _read(self, keys: Sequence[str]) -> None:
-        if not keys:
+    async def _read(self, names: Sequence[Name]) -> None:
+        if not names:
             return
-        source = self._query.source
-        request = source.request(
-            state.GetManyRequest,
-            keys=list(keys),
-            at=self.ranking.served_at,
-            verified=source.verified,
-        )
-        records, _ = await reads.stored_records(self._session, request)
-        await compute(self._session, partial(self._add, keys, records))
+        missing = [name for name in names if name not in self._received]
+        read = await selection.read_records(self._session, self._request, missing, self.served_at)
+        self._received.update(zip(missing, read, strict=True))
+        await compute(self._session, self._add, names)
 
-    def _add(self, keys: Sequence[str], records: Sequence[state.Record]) -> None:
+    def _add(self, names: Sequence[Name]) -> None:
         """A record that was erased since the ranking does not exist, so the index ignores it."""
-        for key, record in zip(keys, records, strict=True):
-            result = self._records[key] = decode.result_of(record, self.ranking.served_at, key)
-            self._index.apply(self._index.prepare(result, reads.encoded_value(record)))
+        for name in names:
+            (agent_id, key), record = name, self._received.pop(name)
+            result = self._records[name] = decode.result_of(record, self.served_at, key)
+            index = self._indexes[agent_id]
+            index.apply(index.prepare(result, reads.encoded_value(record)))
 
-    async def _embed(
-        self, batch: list[Unembedded], known: dict[tuple[str, ...], Embedding | None]
-    ) -> None:
+    async def _embed(self, index: Index, batch: list[Unembedded], known: _Embeddings) -> None:
         computed = {}
         if new := [record for record in batch if tuple(record.texts) not in known]:
             accepted = await embed_accepted(self._query.embedder, new, self._session.is_blocking)
@@ -265,10 +306,11 @@ class _Candidates:
         for record in batch:
             texts = tuple(record.texts)
             self.embeddings[texts] = known[texts] if texts in known else computed[record.key]
-            self._index.set_vectors(record, self.embeddings[texts])
+            index.set_vectors(record, self.embeddings[texts])
 
     async def _confirm_models(self) -> None:
         embedder, is_blocking = self._query.embedder, self._session.is_blocking
-        while batch := self._index.unconfirmed(BATCH_RECORDS):
-            is_same = await same_model.accepts(embedder, batch.name, batch.records, is_blocking)
-            self._index.confirm(batch, is_same)
+        for index in self._indexes.values():
+            while batch := index.unconfirmed(BATCH_RECORDS):
+                is_same = await same_model.accepts(embedder, batch.name, batch.records, is_blocking)
+                index.confirm(batch, is_same)

@@ -22,14 +22,12 @@ from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import history, reads
-from statehouse._search.index import Index, Schema
-from statehouse._search.values import StoredValue, ValueIndex
+from statehouse._search.index import Change, Index, Schema
 from statehouse._session.session import Session
 from statehouse._shared.threads import in_thread
 from statehouse._transport import signal_safety
 from statehouse._wire import decode, requests
 from statehouse.errors import StatehouseError, TrimmedError
-from statehouse.limits import VALUE_BYTES_MAX
 from statehouse.models.history import Head
 from statehouse.models.state import At
 
@@ -57,8 +55,7 @@ class Source:
     namespace: str
     agent_id: str
     prefix: str
-    schema: Schema | None = None
-    """None for a `ValueIndex`."""
+    schema: Schema
     needs_words: bool = False
     verified: bool | Head = False
 
@@ -66,13 +63,8 @@ class Source:
     def cache_key(self) -> Hashable:
         return self.namespace, self.agent_id, self.prefix, self.schema
 
-    @property
-    def preview_bytes(self) -> int | None:
-        """A preview has no attachment, and so no vectors. One of this size is the whole value."""
-        return VALUE_BYTES_MAX if self.schema is None else None
-
-    def new_index(self) -> Index | ValueIndex:
-        return ValueIndex() if self.schema is None else Index(self.schema, self.needs_words)
+    def new_index(self) -> Index:
+        return Index(self.schema, self.needs_words)
 
     def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
         return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
@@ -82,8 +74,7 @@ class Source:
 class SharedIndex:
     """An index that, once it is loaded, is valid for every commit from `since` to `through`."""
 
-    index: Any
-    """An `Index` or a `ValueIndex`."""
+    index: Index
     since: int
     through: int
     head: Head
@@ -196,7 +187,6 @@ async def _load(session: Session, source: Source, shared: SharedIndex) -> None:
                 at=commit_ts,
                 page=requests.page(source.prefix, _PAGE_RECORDS, after, False),
                 verified=source.verified,
-                preview_bytes=source.preview_bytes,
             )
             responses = await session.collect(request, timeout_s_max=session.timeout_s - waited_s)
             records = [record for response in responses for record in response.records]
@@ -237,10 +227,8 @@ def _add_page(shared: SharedIndex, after: str, records: list[state.Record]) -> N
     shared.change(add)
 
 
-def _changes(shared: SharedIndex, records: Iterable[state.Record]) -> list[Any]:
+def _changes(shared: SharedIndex, records: Iterable[state.Record]) -> list[Change]:
     """Prepare records for `index.apply`. This calls the user's functions."""
-    if isinstance(shared.index, ValueIndex):
-        return [_stored_value(record) for record in records]
     try:
         return [
             shared.index.prepare(decode.result_of(record, 0), reads.encoded_value(record))
@@ -250,11 +238,6 @@ def _changes(shared: SharedIndex, records: Iterable[state.Record]) -> list[Any]:
         signal_safety.reraise_if_from_handler(error)
         shared.is_stuck = True
         raise
-
-
-def _stored_value(record: state.Record) -> StoredValue:
-    value = reads.encoded_value(record) if record.exists else None
-    return StoredValue(-record.committed_at_us, record.key, record.commit_ts, value)
 
 
 # -- Catching up
@@ -297,7 +280,6 @@ async def _catch_up(session: Session, source: Source, shared: SharedIndex, head:
                 *(source.namespace, source.agent_id, through + 1, head.commit_ts),
                 limit=limit,
                 prefix=source.prefix,
-                preview_bytes=source.preview_bytes,
             )
             responses = await session.collect(request, timeout_s_max=session.timeout_s - waited_s)
             events = [event for response in responses for event in response.events]

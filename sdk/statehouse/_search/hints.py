@@ -22,6 +22,24 @@ class Where:
 
 
 @dataclass(frozen=True)
+class KnownText:
+    """A `text=` function that the node has too. Use a subclass."""
+
+    function: Callable[[StateResult], str | None]
+
+    def __call__(self, record: StateResult) -> str | None:
+        return self.function(record)
+
+
+class ItemText(KnownText):
+    """Leaves out all but a LangGraph store's items. For keywords, it is `store_items.item_text`."""
+
+
+class FactText(KnownText):
+    """Is `mcp_facts.fact_text`."""
+
+
+@dataclass(frozen=True)
 class EmbedMissing:
     """An `embed_missing=` function, and the bytes that tell records without a vector apart.
 

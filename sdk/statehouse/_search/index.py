@@ -222,14 +222,6 @@ class Index:
                 del self._keys_by_identity[entry.identity]
 
 
-def estimated_bytes(record_count: int, stored_bytes: int) -> int:
-    """Estimate the size of an index without words, from that of its keys, values and attachments.
-
-    It errs on the high side: the matrix of vectors grows by a quarter at a time.
-    """
-    return record_count * (_ENTRY_BYTES + sys.getsizeof("")) + stored_bytes * 5 // 4
-
-
 def _size_bytes(key: str, value: codec.Encoded) -> int:
     return _ENTRY_BYTES + sys.getsizeof(key) + len(value.data)
 

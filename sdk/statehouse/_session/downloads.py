@@ -113,6 +113,8 @@ def _holders(message: Any, request: Any, scope: _Scope) -> Iterator[tuple[Any, _
     if isinstance(message, state.QueryResult):
         query = request.queries[message.query]
         scope = _Scope(((query.namespace, query.agent_id),))
+    elif isinstance(message, state.Record) and message.agent_id:
+        scope = _Scope(((request.namespace, message.agent_id),), message.commit_ts)
     elif isinstance(message, state.Event | state.Record):
         scope = scope._replace(commit_ts=message.commit_ts)
     elif isinstance(message, state.EventOperation) and not _is_agent_replay(request):

@@ -62,7 +62,7 @@ from statehouse.models.retention import (
     RetentionPreview,
     RetentionRule,
 )
-from statehouse.models.search import Backfill, SearchHit
+from statehouse.models.search import Backfill, FoundRecord, SearchHit
 from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
 from statehouse.models.text_matches import AgentMatches, TextMatch, TextMatches, Unsearchable
 
@@ -95,6 +95,7 @@ __all__ = [
     "ForkChange",
     "ForkPoint",
     "FoundAgent",
+    "FoundRecord",
     "Get",
     "Grant",
     "Head",

@@ -1,7 +1,7 @@
-"""The results of a search and of a backfill."""
+"""The results of a search, of a query and of a backfill."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from statehouse.models.state import Model, StateResult
@@ -36,6 +36,35 @@ class SearchHit:
     def to_dict(self) -> dict[str, Any]:
         """Return the record's fields and the score as a JSON-compatible dict."""
         return self.record.to_dict() | {"score": self.score}
+
+
+@dataclass(frozen=True, slots=True)
+class FoundRecord:
+    """A result of `query`.
+
+    Attributes:
+        agent_id: The record's agent.
+        record: The record. Its `served_at` is the commit that was queried.
+        cursor: Pass it to the same query to continue after this record, at that commit.
+    """
+
+    agent_id: str
+    record: StateResult
+    cursor: str = field(repr=False)
+
+    @property
+    def key(self) -> str:
+        """The record's key."""
+        return self.record.key
+
+    @property
+    def value(self) -> Any:
+        """The record's value."""
+        return self.record.value
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the agent, the record's fields and the cursor as a JSON-compatible dict."""
+        return {"agent_id": self.agent_id, **self.record.to_dict(), "cursor": self.cursor}
 
 
 @dataclass(frozen=True, slots=True)

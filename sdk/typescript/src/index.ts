@@ -34,6 +34,7 @@ export type {
   ReplayOptions,
   WatchOptions,
 } from "./options.js";
+export type { CountOptions, FoundRecord, QueryOptions } from "./query.js";
 export type {
   At,
   Entry,

@@ -94,6 +94,44 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/{namespace}/state/query": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * List the records of many agents by their fields, in the order of one field.
+         * @description Agents that the user may not read are left out. A page of large values may have fewer than
+         *     `limit` records, though more follow.
+         */
+        post: operations["state_query"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/state/count": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Count the records that `state/query` would list. */
+        post: operations["state_count"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/{namespace}/commit": {
         parameters: {
             query?: never;
@@ -880,6 +918,77 @@ export interface components {
         Hit: {
             record: components["schemas"]["Record"];
             score: number;
+        };
+        /**
+         * QueryRequest
+         * @description For the next page of the same snapshot, pass `next` as `cursor`.
+         */
+        QueryRequest: {
+            agent_prefix: string;
+            /** @default null */
+            key?: string | null;
+            /** @default  */
+            key_prefix?: string;
+            /** @default {} */
+            where?: Record<string, unknown>;
+            /**
+             * @description A commit_ts, an RFC 3339 time with an offset, or a label.
+             * @default null
+             */
+            at?: number | string | null;
+            /** @default null */
+            order_by?: string | null;
+            /** @default false */
+            descending?: boolean;
+            /**
+             * @description The size of a page.
+             * @default 100
+             */
+            limit?: number;
+            /** @default null */
+            cursor?: string | null;
+        };
+        /**
+         * QueryResponse
+         * @description `next` is null on the last page, which may be empty.
+         */
+        QueryResponse: {
+            records: components["schemas"]["FoundRecord"][];
+            next: string | null;
+        };
+        /**
+         * FoundRecord
+         * @description A record that a query found. `cursor` continues after it.
+         */
+        FoundRecord: {
+            agent_id: string;
+            record: components["schemas"]["Record"];
+            cursor: string;
+        };
+        /**
+         * CountRequest
+         * @description Records of all agents whose ids have a prefix. `at` cannot be a label.
+         *
+         *     `where` maps each field to its value, or to an object of the operators `$eq`, `$ne`, `$gt`,
+         *     `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`.
+         */
+        CountRequest: {
+            agent_prefix: string;
+            /** @default null */
+            key?: string | null;
+            /** @default  */
+            key_prefix?: string;
+            /** @default {} */
+            where?: Record<string, unknown>;
+            /**
+             * @description A commit_ts, an RFC 3339 time with an offset, or a label.
+             * @default null
+             */
+            at?: number | string | null;
+        };
+        /** CountResponse */
+        CountResponse: {
+            count: number;
         };
         /**
          * CommitRequest
@@ -3186,6 +3295,62 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["StateSearchResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    state_query: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["QueryRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueryResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    state_count: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CountRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CountResponse"];
                 };
             };
             default: components["responses"]["Error"];

@@ -49,6 +49,28 @@ with statehouse.Statehouse(*sys.argv[1:]) as client:
     const range = { prefix: "11", after: "1102", reverse: true };
     expect(await client.keys("a", range).toArray()).toEqual(["1101", "1100"]);
   });
+
+  test("a query lists the records of many agents, from one snapshot", async () => {
+    const client = connect();
+    const numbers = Array.from({ length: 1200 }, (_, index) => index);
+    for (const part of [numbers.slice(0, 600), numbers.slice(600)]) {
+      await client.transact((tx) => part.map((n) => tx.put(`claim/${n % 3}`, `k${n}`, { n })));
+    }
+    const where = { n: { $gte: 100 } };
+    const order = { orderBy: "n", descending: true };
+    const found = [];
+    for await (const row of client.query<{ n: number }>("claim/", { where, ...order })) {
+      if (found.push(row) === 1) await client.delete("claim/1", "k100");
+    }
+    expect(found.map(({ value }) => value.n)).toEqual(numbers.slice(100).reverse());
+    const { cursor, servedAt } = found[0] ?? expect.unreachable();
+    const next = await client.query("claim/", { where, ...order, cursor, limit: 1 }).toArray();
+    expect(next).toMatchObject([{ agentId: "claim/1", key: "k1198" }]);
+    expect(await client.count("claim/", { where })).toBe(1099);
+    expect(await client.count("claim/", { where, at: servedAt })).toBe(1100);
+    const unset = { where: { user: undefined } };
+    await expect(client.count("claim/", unset)).rejects.toThrow(InvalidRequestError);
+  });
 });
 
 describe("transact", () => {

@@ -63,6 +63,8 @@ EXAMPLES = [
     Example("state/scan", AGENT),
     Example("state/keys", AGENT),
     Example("state/search", AGENT | {"query": SECRET}),
+    Example("state/query", {"agent_prefix": ""}, is_filtered=True),
+    Example("state/count", {"agent_prefix": "scout", "key": SECRET}, True, revealed='"count": 1'),
     Example("commit", {"operations": [put("scout", "key", 1)]}),
     Example("history/replay", AGENT),
     Example("history/diff", AGENT | {"other": SECRET}),

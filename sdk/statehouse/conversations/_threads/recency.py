@@ -1,7 +1,7 @@
 """Finds the most recently updated objects of an agent, reading little more than it returns.
 
-An object, such as a store item, has its own time of last update. The node can list keys only in
-the order of their commits, and the two orders differ: an item that was last updated in January and
+An object, such as a session, has its own time of last update. The node can list keys only in
+the order of their commits, and the two orders differ: one that was last updated in January and
 imported in March has a commit in March.
 
 One fact connects them: an update is never later than its commit. So once the rows down to some
@@ -11,6 +11,7 @@ that were updated after it are in their final order. `newest` reads until it has
 
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from statehouse import AsyncStatehouse
@@ -59,8 +60,7 @@ async def newest(
     prefix: str,
     count: int | None,
     select: Callable[[list[StateResult]], Awaitable[Sequence[Updated[Item]]]],
-    *,
-    rows_per_object: int = 2,
+    recent: Callable[..., Awaitable[list[StateResult]]] | None = None,
     **options: Any,
 ) -> list[Updated[Item]]:
     """Return the most recently updated objects under a prefix, newest first.
@@ -71,17 +71,18 @@ async def newest(
         prefix: The prefix of the objects' keys.
         count: How many objects to return. None returns them all.
         select: Returns the wanted objects among some rows. It may be called several times.
-        rows_per_object: Sizes the first read. It is above 1 if `select` is likely to reject rows.
+        recent: Replaces `recent_keys`, given its `limit`. It may omit rows that `select` rejects.
         **options: Further arguments of both `recent_keys` and `scan_prefix`, such as `at`.
     """
 
     async def objects_in(rows: list[StateResult]) -> list[Updated[Item]]:
         return sorted(await select(rows), key=lambda updated: updated.sort_key)
 
+    recent = recent or partial(client.tooling.recent_keys, agent_id, prefix, **options)
     if count is not None:
-        row_limit = rows_per_object * max(count, 1)
+        row_limit = 2 * max(count, 1)  # `select` is likely to reject some rows.
         while row_limit <= RECENT_KEYS_MAX:
-            rows = await client.tooling.recent_keys(agent_id, prefix, limit=row_limit, **options)
+            rows = await recent(limit=row_limit)
             objects = await objects_in(rows)
             has_read_all_rows = len(rows) < row_limit
             if has_read_all_rows or _count_in_final_order(objects, oldest_row=rows[-1]) >= count:

@@ -1,4 +1,4 @@
-"""`state/*`: reads of an agent's keys, now or in the past."""
+"""`state/*`: reads of keys, now or in the past."""
 
 from datetime import datetime
 from typing import Annotated, Any, Final, Self
@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statehouse import AsyncStatehouse, StateResult, TooLargeError
+from statehouse import AsyncStatehouse, Get, StateResult, TooLargeError
 from statehouse._bridge import location_of
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
@@ -90,28 +90,32 @@ async def get_many(caller: Caller, request: GetManyRequest) -> GetManyResponse:
     results = await client.get_many(
         agent_id, request.keys, at=point(request.at), preview_bytes=_SMALL_BYTES_MAX
     )
-    records = await _complete(client, agent_id, list(results.values()))
+    records = await _complete(client, [(agent_id, result) for result in results.values()])
     if len(records) < len(results):
         raise TooLargeError(f"the values exceed {VALUE_BYTES_MAX} bytes; read fewer keys at once")
     return GetManyResponse(records, records[0].receipt.served_at)
 
 
 async def _complete(
-    client: AsyncStatehouse, agent_id: str, results: list[StateResult]
+    client: AsyncStatehouse, results: list[tuple[str, StateResult]]
 ) -> list[Record]:
-    """Replace previews by their values, and end the list before those exceed one largest value."""
-    size_bytes, large_keys = 0, []
-    for index, result in enumerate(results):
+    """Replace previews by their values, and end the list before those exceed one largest value.
+
+    Each result comes with its agent.
+    """
+    size_bytes, large = 0, {}
+    for index, (agent_id, result) in enumerate(results):
         if isinstance(result.value, Preview):
             size_bytes += result.value.size_bytes
             if size_bytes > VALUE_BYTES_MAX:
                 results = results[:index]
                 break
-            large_keys.append(result.key)
-    if large_keys:
-        large = await client.get_many(agent_id, large_keys, at=results[0].served_at)
-        results = [large.get(result.key, result) for result in results]
-    return [Record.of(client, agent_id, result) for result in results]
+            large[index] = Get(agent_id, result.key, at=result.served_at)
+    whole = dict(zip(large, await client.read(*large.values()), strict=True))
+    return [
+        Record.of(client, agent_id, whole.get(index, result))
+        for index, (agent_id, result) in enumerate(results)
+    ]
 
 
 class RangeRequest(Body):
@@ -155,7 +159,7 @@ async def scan(caller: Caller, request: RangeRequest) -> ScanResponse:
         after=request.after,
         preview_bytes=_SMALL_BYTES_MAX,
     )
-    records = await _complete(client, agent_id, results)
+    records = await _complete(client, [(agent_id, result) for result in results])
     has_more = len(results) == request.limit or len(records) < len(results)
     last = records[-1].key if has_more else None
     records = [record for record in records if record.exists]  # Unless just erased.
@@ -225,10 +229,88 @@ async def search(caller: Caller, request: StateSearchRequest) -> StateSearchResp
     return StateSearchResponse(hits[request.offset :], served_at)
 
 
+class CountRequest(Body):
+    """Records of all agents whose ids have a prefix. `at` cannot be a label.
+
+    `where` maps each field to its value, or to an object of the operators `$eq`, `$ne`, `$gt`,
+    `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`.
+    """
+
+    agent_prefix: str
+    key: Name | None = None
+    key_prefix: str = ""
+    where: dict[str, Any] = msgspec.field(default_factory=dict)
+    at: Point = None
+
+    def wanted(self) -> dict[str, Any]:
+        """Return the keyword arguments for the client."""
+        names = {"agent_prefix": self.agent_prefix, "key": self.key, "key_prefix": self.key_prefix}
+        return {**names, "where": self.where, "at": point(self.at)}
+
+
+class QueryRequest(CountRequest):
+    """For the next page of the same snapshot, pass `next` as `cursor`."""
+
+    order_by: Name | None = None
+    descending: bool = False
+    limit: Limit = 100
+    cursor: str | None = None
+
+
+class FoundRecord(msgspec.Struct):
+    """A record that a query found. `cursor` continues after it."""
+
+    agent_id: str
+    record: Record
+    cursor: str
+
+
+class QueryResponse(msgspec.Struct):
+    """`next` is null on the last page, which may be empty."""
+
+    records: list[FoundRecord]
+    next: str | None
+
+
+async def query(caller: Caller, request: QueryRequest) -> QueryResponse:
+    """List the records of many agents by their fields, in the order of one field.
+
+    Agents that the user may not read are left out. A page of large values may have fewer than
+    `limit` records, though more follow.
+    """
+    rows = await caller.client.query(
+        **request.wanted(),
+        order_by=request.order_by,
+        descending=request.descending,
+        limit=request.limit,
+        cursor=request.cursor,
+        preview_bytes=_SMALL_BYTES_MAX,
+    )
+    records = await _complete(caller.client, [(row.agent_id, row.record) for row in rows])
+    has_more = len(rows) == request.limit or len(records) < len(rows)
+    found = [
+        FoundRecord(row.agent_id, record, row.cursor)
+        for row, record in zip(rows, records, strict=False)
+        if record.exists  # Unless just erased.
+    ]
+    return QueryResponse(found, rows[len(records) - 1].cursor if has_more else None)
+
+
+class CountResponse(msgspec.Struct):
+    count: int
+
+
+async def count(caller: Caller, request: CountRequest) -> CountResponse:
+    """Count the records that `state/query` would list."""
+    return CountResponse(await caller.client.count(**request.wanted()))
+
+
 CALLS = [
     Call("state/get", get),
     Call("state/get_many", get_many),
     Call("state/scan", scan),
     Call("state/keys", keys),
     Call("state/search", search),
+    Call("state/query", query),
+    Call("state/count", count),
 ]

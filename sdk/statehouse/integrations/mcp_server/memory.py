@@ -11,13 +11,11 @@ value was edited so that it has no "key".
 """
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
-from operator import attrgetter
 from secrets import token_hex
-from typing import Any, Final
+from typing import Any
 
 from statehouse import (
     AsyncStatehouse,
@@ -29,18 +27,12 @@ from statehouse import (
     ReplayEvent,
     StateResult,
 )
-from statehouse._search.text import text_of
+from statehouse._shared.mcp_facts import FACT_PREFIX, GENERATED_KEY, fact_in
 from statehouse._values.layouts import check_layout
-from statehouse.conversations._threads.recency import Updated, newest
 from statehouse.integrations._base.clients import verifying
-from statehouse.integrations._base.deletion import PENDING, finish_erasures, schedule_erasure
+from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
+from statehouse.integrations.mcp_server import recall
 from statehouse.integrations.mcp_server.index import NameIndex
-
-_FACT_PREFIX: Final = "fact/"
-_GENERATED_KEY: Final = re.compile(
-    rf"({_FACT_PREFIX}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}"
-)
-"""Keys that are ids, not names: those of facts, and of integrations that may share the agent."""
 
 
 class Memory:
@@ -58,7 +50,7 @@ class Memory:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACT_PREFIX])
+        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [FACT_PREFIX])
         self._lock = asyncio.Lock()
         """Serializes writes, which share the index and could conflict."""
 
@@ -100,20 +92,11 @@ class Memory:
         prefix: only keys with this prefix. at: read the memory as it was at an ISO 8601 time, a
         change number from history, or a label.
         """
+        page = prefix, max(limit, 0), point(at)
         if query.strip():
-            # After a merge, several keys may hold one fact. The last write wins.
-            hits = await self._client.search(
-                self._agent_id,
-                query,
-                at=point(at),
-                limit=max(limit, 0),
-                text=_fact_text,
-                distinct=_fact_key,
-                where=lambda row: _fact(row)["key"].startswith(prefix),
-            )
-            rows = [hit.record for hit in hits]
+            rows = await recall.best(self._client, self._agent_id, query, *page)
         else:
-            rows = await self._newest(prefix, max(limit, 0), point(at))
+            rows = await recall.newest(self._client, self._agent_id, *page)
         facts = [row.to_dict() | _fact(row) for row in rows]
         return [
             {"key": fact["key"], "value": fact["value"], "when": fact["committed_at"]}
@@ -199,25 +182,8 @@ class Memory:
         lookup = await self._index.read(tx, lambda name: name == key)
         storage_keys = [row.key for row in lookup.rows if _fact_key(row) == key]
         return storage_keys, next(
-            filter(_GENERATED_KEY.fullmatch, storage_keys), lookup.new_key(_FACT_PREFIX)
+            filter(GENERATED_KEY.fullmatch, storage_keys), lookup.new_key(FACT_PREFIX)
         )
-
-    async def _newest(
-        self, prefix: str, limit: int, at: int | str | datetime | None
-    ) -> list[StateResult]:
-        """Return the last written facts whose keys have a prefix."""
-
-        async def select(rows: list[Any]) -> list[Updated[None]]:
-            # After a merge, several keys may hold one fact, and the last write wins.
-            by_name = {
-                name: Updated(row.committed_at, row, None)
-                for row in sorted(rows, key=attrgetter("commit_ts", "key"))
-                if (name := _fact_key(row)) and name.startswith(prefix)
-            }
-            return list(by_name.values())
-
-        found = await newest(self._client, self._agent_id, "", limit, select, at=at)
-        return [updated.row for updated in found]
 
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
         """Return the keys that ever stored a fact, and its last `limit` changes, oldest first."""
@@ -252,13 +218,9 @@ def _fact(version: StateResult | Operation) -> dict[str, Any]:
     fields = version.to_dict()
     if not version.key or version.erased or version.trimmed or fields.get("deleted"):
         return {}
-    if _GENERATED_KEY.fullmatch(version.key):
-        if not version.key.startswith(_FACT_PREFIX) or fields.get("exists") is False:
-            return {}
-        match version.value:
-            case {"key": str()} as fact:
-                return dict(fact)
-    return {"key": version.key, "value": fields["value"]}
+    if GENERATED_KEY.fullmatch(version.key) and fields.get("exists") is False:
+        return {}
+    return fact_in(version.key, fields["value"])
 
 
 def _fact_key(version: StateResult | Operation) -> str | None:
@@ -304,11 +266,6 @@ def point(at: int | str | None) -> int | str | datetime | None:
     except ValueError:
         return at  # a label
     return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
-
-
-def _fact_text(row: StateResult) -> str | None:
-    fact = _fact(row)
-    return f"{fact['key']}\n{text_of(fact.get('value'))}" if fact else None
 
 
 def _describe(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """A filter without a query: it finds what PostgreSQL finds, and downloads little."""
 
-import asyncio
 import json
 import random
 import threading
@@ -14,13 +13,13 @@ import pytest
 from langgraph.graph import START, StateGraph
 from langgraph.store.base import PutOp
 from langgraph.store.postgres import PostgresStore
-from statehouse._calls import search_index
+from statehouse._bridge import write_encoded
 from statehouse._session import session
+from statehouse._shared.conditions import compile_conditions
 from statehouse._values.codec import Encoded
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.store_layout import item_address
-from statehouse.integrations.langgraph._store import paging
-from statehouse.integrations.langgraph._store.filters import compile_encoded_filter, compile_filter
+from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.items import as_object, stored_form
 from statehouse.models import Grant
 
@@ -33,14 +32,6 @@ INDEX = {"embed": lambda texts: [[1.0] * 4000] * len(texts), "dims": 4000, "fiel
 STRINGS = ["a", "a/b", 'q"x', "é", "日本", "back\\slash", "line\n", "", "1", "true", "😀"]
 OPERANDS = [*STRINGS, 2, 2.0, 2.5, 10**20, True, False, [2], [2.0, "é"], [], {"k": "é"}, {"k": 2}]
 FIELDS = ["x", "y", "é", 'q"']
-
-
-@pytest.fixture(autouse=True)
-def small_windows(monkeypatch):
-    """Make a few hundred items a large namespace."""
-    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", 40)
-    monkeypatch.setattr(paging, "_SMALL_NAMESPACE_ROWS", 35)
-    monkeypatch.setattr(search_index, "_PAGE_RECORDS", 50)
 
 
 @pytest.fixture
@@ -78,6 +69,7 @@ def fill(client, count=200, **options):
     """Item 000 is the newest. Each file has two items."""
     store = StatehouseStore(client, **options)
     values = [{"file": f"f{n // 2}", "n": n, "kind": "chunk"} for n in range(count)]
+    values = [value | {"in": {"file": value["file"]}} for value in values]
     store.batch([PutOp(DOCS, f"{value['n']:03}", value) for value in values])
     return store
 
@@ -86,92 +78,32 @@ def keys(store, filter, **options):
     return [item.key for item in store.search(DOCS, filter=filter, **options)]
 
 
-@pytest.mark.parametrize("limit", [3, 100])
-def test_a_rare_filter_downloads_the_values_once_and_then_the_changes(
-    client, other, received, limit
-):
-    writer, store = fill(other, index=INDEX), StatehouseStore(client, index=INDEX)
+@pytest.mark.parametrize("filter", [{"file": "f70"}, {"in": {"$contains": {"file": "f70"}}}])
+def test_a_rare_filter_takes_one_call_and_downloads_only_its_items(client, other, received, filter):
+    fill(other, index=INDEX)
     received()
-    assert keys(store, {"file": "f70"}, limit=limit) == ["140", "141"]
-    first_window = 2 * limit if limit == 3 else paging._SMALL_NAMESPACE_ROWS
-    assert sum(received()) < (first_window + 7) * VECTOR_BYTES
+    assert keys(StatehouseStore(client), filter) == ["140", "141"]
+    (size_bytes,) = received()
+    assert size_bytes < 3 * VECTOR_BYTES
 
-    writer.batch([PutOp(DOCS, f"new{n}", {"file": "new"}) for n in range(20)])
-    writer.put(DOCS, "007", {"file": "f80"})
-    writer.delete(DOCS, "160")
+
+def test_a_later_page_downloads_only_its_items(client, received):
+    store = fill(client, index=INDEX)
     received()
-    assert keys(store, {"file": "f80"}, limit=limit) == ["007", "161"]
-    assert keys(store, {"n": {"$gt": 197}}, limit=limit, offset=1) == ["199"]
-    assert sum(received()) < 5 * VECTOR_BYTES
+    assert keys(store, {"kind": "chunk"}, offset=150, limit=2) == ["150", "151"]
+    assert sum(received()) < 3 * VECTOR_BYTES
+    assert keys(store, None, offset=10**9) == []
 
 
-def test_a_namespace_within_one_window_is_indexed_only_if_the_filter_rejects_much(
-    client, received, monkeypatch
-):
-    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", 1024)
-    store = fill(client, 30, index=INDEX)
-    for limit in (100, 1000):
-        received()
-        assert keys(store, {"n": 29}, limit=limit) == ["029"]
-        assert len(received()) == 1
-    assert client._session.search_cache.size_bytes == 0
-    fill(client, 100, index=INDEX)
-    keys(store, {"n": 29}, limit=100)
+def test_many_users_are_searched_and_listed_in_one_call_each(client, received):
+    store, users = StatehouseStore(client, index=INDEX), [(f"u{n:02}", "notes") for n in range(30)]
+    store.batch([PutOp(user, "k", {"file": f"tea {user[0]}"}) for user in users])
     received()
-    assert keys(store, {"n": 99}, limit=100) == ["099"]
-    assert sum(received()) < 2 * VECTOR_BYTES
-
-
-def test_a_page_among_the_newest_items_takes_one_call_with_or_without_an_index(client, received):
-    store = fill(client)
-    for _ in range(2):
-        store.put(DOCS, "new", {"kind": "chunk"})
-        received()
-        assert keys(store, {"kind": "chunk"}, limit=3) == ["new", "000", "001"]
-        assert len(received()) == 1
-        assert keys(store, {"n": 199}) == ["199"]
-
-
-@pytest.mark.parametrize("recent_keys_max", [40, 1024])
-def test_paging_through_frequent_matches_needs_no_index(client, monkeypatch, recent_keys_max):
-    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", recent_keys_max)
-    monkeypatch.setattr(paging, "indexed_values", None)
-    store, found, thirds = fill(client), [], list(range(0, 200, 3))
-    while page := keys(store, {"n": {"$in": thirds}}, limit=5, offset=len(found)):
-        found += page
-    assert found == [f"{n:03}" for n in thirds]
-
-
-@pytest.mark.parametrize("recent_keys_max", [40, 1024])
-def test_a_last_page_after_which_nothing_matches_is_not_sought_twice(
-    client, received, monkeypatch, recent_keys_max
-):
-    monkeypatch.setattr(paging, "RECENT_KEYS_MAX", recent_keys_max)
-    store, filter = fill(client, index=INDEX), {"n": {"$in": [0, 1, 2, 199]}}
-    assert keys(store, filter, limit=3) == ["000", "001", "002"]
-    received()
-    assert keys(store, filter, limit=3, offset=3) == ["199"]
-    if recent_keys_max < 200:
-        assert sum(received()) < 150 * VECTOR_BYTES
-    received()
-    assert keys(store, filter, limit=3, offset=3) == ["199"]
-    assert sum(received()) < 5 * VECTOR_BYTES
-
-
-def test_a_filter_with_too_little_time_for_its_windows_reaches_the_index(client, monkeypatch):
-    store, collect = fill(client), session.Session.collect
-
-    def time_out_in_later_windows(self, request, **options):
-        if getattr(request, "recent", False) and request.page.limit > 6:
-            raise TimeoutError
-        return collect(self, request, **options)
-
-    monkeypatch.setattr(session.Session, "collect", time_out_in_later_windows)
-    with pytest.raises(TimeoutError):
-        keys(store, {"n": 198}, limit=3)
-    assert keys(store, {"kind": "chunk"}, limit=3) == ["000", "001", "002"]
-    assert client._session.search_cache.size_bytes < 10_000
-    assert keys(store, {"n": 199}, limit=3) == ["199"]
+    assert [item.namespace for item in store.search((), limit=3)] == users[:3]
+    assert [item.namespace for item in store.search((), query="tea", limit=3)] == users[:3]
+    assert StatehouseStore(client).search((), query="u07", limit=1)[0].namespace == users[7]
+    assert store.list_namespaces(limit=20) == users[:20]
+    assert len(received()) == 4
 
 
 @pytest.mark.parametrize("option", ["verified", "stale"])
@@ -183,7 +115,7 @@ def test_a_filter_works_with_the_clients_read_options(client, option):
     assert keys(store, {"file": "f70"}) == ["141"]
 
 
-def test_imported_items_are_in_order_and_are_read_once(client, received):
+def test_imported_items_are_in_order_and_only_the_page_is_read(client, received):
     days = random.Random(1).sample(range(200), 200)
     with client.begin_transaction() as tx:
         for n, day in enumerate(days):
@@ -193,10 +125,9 @@ def test_imported_items_are_in_order_and_are_read_once(client, received):
             tx.put(*item_address(DOCS, str(n)), record)
     expected = [str(n) for n in sorted(range(0, 200, 2), key=days.__getitem__)]
     store = StatehouseStore(client)
-    assert keys(store, {"is_even": True}, limit=3) == expected[:3]
     received()
     assert keys(store, {"is_even": True}, limit=3) == expected[:3]
-    assert sum(received()) < 12 * VECTOR_BYTES
+    assert sum(received()) < 4 * VECTOR_BYTES
     assert keys(store, {"is_even": True}, limit=3, offset=60) == expected[60:63]
 
 
@@ -212,24 +143,6 @@ def test_a_filter_sees_expiries_erasures_and_large_values(client, other):
     assert keys(store, {"file": "f70"}) == ["larger", "large", "140"]
     other.erase("store/docs", key=":large")
     assert keys(store, {"file": "f70"}) == ["larger", "140"]
-    assert client._session.search_cache.size_bytes < 2_000_000
-
-
-@pytest.mark.parametrize("change", ["put", "erase"])
-def test_a_match_may_change_before_it_is_read(client, other, monkeypatch, change):
-    writer, read = fill(other), paging.Pager._read
-
-    def change_first(pager, versions):
-        monkeypatch.setattr(paging.Pager, "_read", read)
-        if change == "put":
-            writer.put(DOCS, "140", {"file": "moved"})
-        else:
-            other.erase("store/docs", key=":140")
-        return read(pager, versions)
-
-    monkeypatch.setattr(paging.Pager, "_read", change_first)
-    items = StatehouseStore(client).search(DOCS, filter={"file": "f70"})
-    assert [item.value["n"] for item in items] == ([140, 141] if change == "put" else [141])
 
 
 def test_a_pinned_client_filters_the_past(client):
@@ -252,7 +165,6 @@ def test_a_filter_ends_with_the_permission(secure_cluster):
         admin.auth.set_role("of-filterer", [Grant.on("filters/other", "read")])
         with pytest.raises(PermissionDeniedError):
             keys(StatehouseStore(user), {"n": "no match"})
-        assert user._session.search_cache.size_bytes == 0
 
 
 def test_a_step_records_only_the_items_that_a_filter_returned(client):
@@ -274,24 +186,6 @@ def test_a_step_records_only_the_items_that_a_filter_returned(client):
         assert items == {(":140", 1), (":141", 1)}
 
 
-def test_concurrent_filters_share_one_load(client, received):
-    store = fill(client)
-
-    async def main():
-        async with store:
-            searches = [store.asearch(DOCS, filter={"n": 190 + n}, limit=50) for n in range(8)]
-            return await asyncio.gather(*searches)
-
-    received()
-    keys(store, {"n": 199}, limit=50)
-    sizes = received()
-    one, first_window_bytes = sum(sizes), sizes[0] * 1.3
-    assert [[item.value["n"] for item in items] for items in asyncio.run(main())] == [
-        [190 + n] for n in range(8)
-    ]
-    assert sum(received()) < one + 8 * first_window_bytes
-
-
 def spellings(value):
     """Ways in which other writers may store a value."""
     escaped = json.dumps(value)
@@ -302,25 +196,26 @@ def spellings(value):
     yield Encoded(escaped.encode("utf-16"), False)
 
 
-def test_no_spelling_of_a_value_hides_it_from_a_filter():
+def test_no_spelling_of_a_value_hides_it_from_a_filter(client):
     operands = [*OPERANDS, None, 1, 1.0, 0, 2**64 + 1, "\ud800"]
     values = [{field: operand} for field, operand in product(FIELDS, operands[:-1])]
     values += [{}, {"x.k": 2}, {"x": {"é": 2}}, [2], "a", None]
     encodings = [encoded for value in values for encoded in spellings(value)]
     texts = [rb'{"x":"\ud800"}', rb'{"y":"\ud800","x":2}', b'{"x":1e999}', b'{"x":1,"x":2}']
-    encodings += [Encoded(text, True) for text in texts]
-    decoded = [as_object(encoded.decoded()) for encoded in encodings]
+    encodings += [Encoded(text, b"ud800" not in text and b"999" not in text) for text in texts]
+    stored = {}
+    with client.begin_transaction() as tx:
+        for number, encoded in enumerate(encodings):
+            write_encoded(tx, "store/docs", f":{number:04}", encoded)
+            stored[f"{number:04}"] = as_object(encoded.decoded())
     fields = [*FIELDS, "x.k", "x.é", "value", "\ud800"]
     clauses = [{name: operand} for name, operand in product(["$eq", "$ne"], operands)]
     clauses += [{"$gt": 1}, {"$exists": False}, {"$in": ["a", None]}, {"$contains": {"k": 2}}]
-    for field, clause in product(fields, clauses):
-        is_match, is_encoded_match = (
-            compile({field: clause}) for compile in (compile_filter, compile_encoded_filter)
-        )
-        assert list(map(is_encoded_match, encodings)) == list(map(is_match, decoded)), (
-            field,
-            clause,
-        )
+    store = StatehouseStore(client)
+    for field, clause in random.Random(1).sample(list(product(fields, clauses)), 120):
+        is_match = compile_conditions(conditions_of({field: clause}))
+        expected = [key for key, value in stored.items() if is_match(value)]
+        assert keys(store, {field: clause}, limit=len(stored)) == expected, (field, clause)
 
 
 def random_value(rng):
@@ -396,3 +291,19 @@ def test_random_filters_match_postgres_beside_a_writer(client, other, postgres_d
 def test_a_field_that_is_no_string_is_refused(client, query):
     with pytest.raises(InvalidRequestError, match="field must be a string, got 5"):
         StatehouseStore(client, index=INDEX).search(DOCS, query=query, filter={5: 1})
+
+
+def test_a_limited_user_searches_all_that_they_may_read(secure_cluster):
+    secure_cluster.create_user("searcher", Grant.on("of-all/store/own", "read"))
+    with (
+        secure_cluster.client(namespace="of-all") as admin,
+        secure_cluster.client("searcher", namespace="of-all") as user,
+    ):
+        puts = [PutOp((name, "notes"), "k", {"file": "tea"}) for name in ("other", "own", "third")]
+        StatehouseStore(admin, index=INDEX).batch(puts)
+        logged = len(admin.auth.audit_log())
+        for index, query in product([None, INDEX], [None, "tea"]):
+            (item,) = StatehouseStore(user, index=index).search((), query=query)
+            assert item.namespace == ("own", "notes")
+        assert StatehouseStore(user).list_namespaces() == [("own", "notes")]
+        assert len(admin.auth.audit_log()) == logged

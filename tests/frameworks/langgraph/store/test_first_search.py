@@ -1,14 +1,15 @@
-"""A new process's search, which the node ranks, equals that of a process with an index."""
+"""A search that the node ranks equals one with the client's index."""
 
 from random import Random
 from uuid import uuid4
 
 import pytest
 from langgraph.store.base import PutOp
-from statehouse._calls import reads, search_index
+from statehouse._calls import search_index, selection
 from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import Statehouse
+from tests.helpers.searches import search_with_an_index
 
 DOCS = ("docs",)
 FILTERS = [
@@ -73,10 +74,16 @@ def client(url):
         yield client
 
 
-def test_a_first_search_equals_a_repeated_one_without_an_index(url, client, monkeypatch):
+def with_index(monkeypatch, store, *arguments, **options):
+    with monkeypatch.context() as patch:
+        search_with_an_index(patch)
+        return found(store, *arguments, **options)
+
+
+def test_a_first_search_equals_one_with_an_index(url, client, monkeypatch):
     warm = StatehouseStore(client, index=INDEX)
-    for prefix in (DOCS, (*DOCS, "a")) * 4:
-        found(warm, prefix)
+    for prefix in (DOCS, (*DOCS, "a")):
+        with_index(monkeypatch, warm, prefix)
     best = [key for _, key, *_ in found(warm, limit=5)]
     assert best[:4] == ["edited", "no-object", "put-again", "renamed"]
     assert best[4].startswith("c")
@@ -87,24 +94,38 @@ def test_a_first_search_equals_a_repeated_one_without_an_index(url, client, monk
     searches = [{"limit": 700}, {"offset": 15}, *({"filter": each} for each in FILTERS)]
     for prefix in (DOCS, (*DOCS, "a")):
         for options in searches:
-            if prefix != DOCS and "$contains" in str(options):
-                continue  # It matches nothing there, and only an index can tell.
             with Statehouse(url, namespace=client.namespace) as other:
                 cold = StatehouseStore(other, index=INDEX)
                 assert found(cold, prefix, **options) == found(warm, prefix, **options), options
 
 
+@pytest.mark.parametrize("index", [INDEX, None])
+def test_a_search_of_all_users_equals_those_of_each_with_an_index(url, client, monkeypatch, index):
+    store = StatehouseStore(client, index=INDEX)
+    store.batch([PutOp((f"user{n % 7}",), f"question {n}", value(n)) for n in range(60)])
+    client.put("store/user3", ":edited", {"text": "question"})
+    client.put("store/user3", "no-item", {"text": "question"})
+    warm = StatehouseStore(client, index=index)
+    searches = [{"limit": 100}, {"offset": 15}, *({"filter": each} for each in FILTERS[:6])]
+    expected = [with_index(monkeypatch, warm, (), **options) for options in searches]
+
+    monkeypatch.delattr(search_index, "SharedIndex")
+    with Statehouse(url, namespace=client.namespace) as other:
+        cold = StatehouseStore(other, index=index)
+        assert [found(cold, (), **options) for options in searches] == expected
+
+
 def test_it_reads_no_unindexed_item_and_warns_of_an_unembedded_one(client, monkeypatch, caplog):
-    keys, read = [], reads.stored_records
+    names, read = [], selection.read_records
 
-    def counting(session, request):
-        keys.extend(request.keys)
-        return read(session, request)
+    def counting(session, request, wanted, at):
+        names.extend(wanted)
+        return read(session, request, wanted, at)
 
-    monkeypatch.setattr(reads, "stored_records", counting)
+    monkeypatch.setattr(selection, "read_records", counting)
     found(StatehouseStore(client, index=INDEX))
 
-    assert len(keys) == 10 + 6  # The best ten, and those that the node could not score.
+    assert len(names) == 6  # Those that the node could not score.
     assert (
         "cannot find 1 record(s) of agent 'store/docs' by meaning, because they have no"
         in caplog.text

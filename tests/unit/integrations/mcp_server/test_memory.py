@@ -8,12 +8,14 @@ from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
+from statehouse._calls import search_index
 from statehouse.errors import ManagedKeyError
 from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory, point
 from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
+from tests.helpers.searches import search_with_an_index
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +47,44 @@ def test_recall_searches_newest_first_and_reads_the_past(with_memory):
         assert await memory.recall("ada", prefix="team/") == []
         for at in (first["change"], str(first["change"])):
             assert [fact["value"] for fact in await memory.recall(at=at)] == ["Ada"]
+
+    with_memory(use)
+
+
+def test_the_node_finds_the_facts_that_an_index_finds(with_memory, server, agent_id, monkeypatch):
+    searches = [("tea", "", 5), ("tea 7", "b/", 3), ("plain", "", 5), ("", "a/", 2), ("", "z", 9)]
+
+    async def recalled(memory):
+        found = [await memory.recall(query, prefix, limit=n) for query, prefix, n in searches]
+        return [[fact["key"] for fact in facts] for facts in found]
+
+    async def use(memory):
+        await memory.remember("a/old", "coffee", "a plain reason")
+        with server.client() as client:
+            client.put(agent_id, "a/sdk", "plain tea")
+            client.put(agent_id, f"entity/{'0' * 32}", "tea")
+        for number in range(30):
+            await memory.remember(f"b/{number}", "tea " * (number % 4) + f"and {number}")
+        with monkeypatch.context() as patch:
+            patch.delattr(search_index, "SharedIndex")
+            found = await recalled(memory)
+        assert found[2:] == [["a/sdk"], ["a/sdk", "a/old"], []]
+        search_with_an_index(monkeypatch)
+        assert found == await recalled(memory)
+
+    with_memory(use)
+
+
+@pytest.mark.parametrize("key", ["drink", f"fact/{'0' * 32}"])
+def test_only_the_last_written_key_of_a_fact_is_recalled(with_memory, server, agent_id, key):
+    async def use(memory):
+        await memory.remember("drink", "tea")
+        with server.client() as client:
+            fact = {"key": "drink", "value": "coffee"}
+            client.put(agent_id, key, "coffee" if key == "drink" else fact)
+        assert await memory.recall("tea") == []
+        for facts in (await memory.recall("drink"), await memory.recall(prefix="dr")):
+            assert [fact["value"] for fact in facts] == ["coffee"]
 
     with_memory(use)
 

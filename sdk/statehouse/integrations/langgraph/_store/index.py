@@ -100,7 +100,7 @@ class StoreIndex:
         return {
             "embedder": embedder,
             "mode": self.mode,
-            "text": self._fields,
+            "text": hints.ItemText(self._fields),
             "embed_missing": hints.EmbedMissing(_Edits(self._fields), _EDITED, _UNINDEXED),
         }
 

@@ -5,17 +5,16 @@ order of the keys, so a listing stops only when no unread key can belong on its 
 """
 
 import re
-from collections.abc import AsyncIterator
 from typing import Final
 
 from langgraph.store.base import ListNamespacesOp
 
 from statehouse import AsyncStatehouse, Scan
+from statehouse._bridge import list_paths
 from statehouse._values.names import is_shortened
 from statehouse.integrations.langgraph._format.store_layout import (
     AGENTS,
     Namespace,
-    agent_of,
     has_names_in_record,
     is_item,
     item_names,
@@ -23,6 +22,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
 )
 from statehouse.integrations.langgraph._store.filters import matches
 from statehouse.integrations.langgraph._store.items import StoredItem
+from statehouse.integrations.langgraph._store.reader import keys_of
 
 _DELIMITER: Final = ":"
 """Ends the namespace in an item's key."""
@@ -32,11 +32,7 @@ _PAGE_MAX: Final = 1000
 async def list_namespaces(client: AsyncStatehouse, op: ListNamespacesOp) -> list[Namespace]:
     """Return a page of the namespaces that have items."""
     listing = _Listing(client, op)
-    async for agent_id in listing.agents():
-        # All namespaces of this agent and of the later ones begin with at least its label.
-        if not is_shortened(agent_id) and listing.is_full_before(agent_id.removeprefix(AGENTS)):
-            break
-        await listing.read_agent(agent_id)
+    await listing.read()
     return sorted(listing.found, key=_rank)[op.offset : op.offset + op.limit]
 
 
@@ -50,48 +46,48 @@ class _Listing:
         self._scope = _literal_prefix(op)
         self.found: set[Namespace] = set()
 
-    async def agents(self) -> AsyncIterator[str]:
-        """Yield the agents that may have a match, in order."""
-        if self._scope:
-            yield agent_of(self._scope)
-            return
-        after, limit = "", min(self._count + 1, _PAGE_MAX)
-        while page := await self._client.list_agents(prefix=AGENTS, limit=limit, after=after):
-            for agent_id in page:
-                yield agent_id
-            if len(page) < limit:
+    async def read(self) -> None:
+        """Add at least those namespaces that can be on the page."""
+        keys = keys_of(self._scope)
+        after, limit = None, min(self._count + 1, _PAGE_MAX)
+        while True:
+            paths, has_more = await list_paths(self._client, keys, _DELIMITER, after, limit)
+            namespaces = [await self._add(agent_id, path) for agent_id, path in paths]
+            if not has_more:
                 return
-            after, limit = page[-1], min(2 * limit, _PAGE_MAX)
+            agent_id, path = paths[-1]
+            # All namespaces of this agent and of the later ones begin with at least its label.
+            if not is_shortened(agent_id) and self._is_full_before(agent_id.removeprefix(AGENTS)):
+                return
+            key = await self._next_key(agent_id, path, namespaces[-1])
+            if key is not None:
+                after = agent_id, key
+            elif keys.is_agent_prefix:
+                after = f"{agent_id} ", ""  # No character of a name sorts before a space.
+            else:
+                return
+            has_skipped = key is None or not key.startswith(path[:-1])
+            limit = min(self._count + 1 if has_skipped else 2 * limit, _PAGE_MAX)
 
-    def is_full_before(self, bound: str) -> bool:
+    async def _next_key(self, agent_id: str, path: str, last: Namespace | None) -> str | None:
+        """Return the key after which to continue in an agent, or None if it has nothing to add."""
+        if last and await self._is_page_certain(agent_id, path, last):
+            return None
+        # ";" follows ":", and "0" follows "/".
+        depth = self._op.max_depth
+        if last and depth is not None and len(last) >= depth and last[:depth] in self.found:
+            subtree = key_prefix(last[:depth])
+            if len(subtree) <= len(key_prefix(self._scope)):
+                return None
+            if not has_names_in_record(agent_id, path) and subtree.endswith("/"):
+                return subtree[:-1] + "0"
+        return path[:-1] + ";" if path.endswith(_DELIMITER) else path
+
+    def _is_full_before(self, bound: str) -> bool:
         """Return whether the page is complete without the namespaces from `bound` on."""
         if len(self.found) < self._count:
             return False
         return sum(".".join(namespace) < bound for namespace in self.found) >= self._count
-
-    async def read_agent(self, agent_id: str) -> None:
-        """Add at least those of an agent's namespaces that can be on the page."""
-        prefix, after, limit = key_prefix(self._scope), "", min(self._count + 1, _PAGE_MAX)
-        while True:
-            paths = await self._client.list_keys(
-                agent_id, prefix=prefix, delimiter=_DELIMITER, after=after, limit=limit
-            )
-            namespaces = [await self._add(agent_id, path) for path in paths]
-            if len(paths) < limit:
-                return
-            last, depth = namespaces[-1], self._op.max_depth
-            if last and await self._is_page_certain(agent_id, paths[-1], last):
-                return
-            # ";" follows ":", and "0" follows "/".
-            after = paths[-1][:-1] + ";" if paths[-1].endswith(_DELIMITER) else paths[-1]
-            if last and depth is not None and len(last) >= depth and last[:depth] in self.found:
-                subtree = key_prefix(last[:depth])
-                if len(subtree) <= len(prefix):
-                    return
-                if not has_names_in_record(agent_id, paths[-1]) and subtree.endswith("/"):
-                    after = subtree[:-1] + "0"
-                    continue
-            limit = min(2 * limit, _PAGE_MAX)
 
     async def _add(self, agent_id: str, path: str) -> Namespace | None:
         """Add the namespace of the keys that begin with a path, if it matches, and return it."""
@@ -118,7 +114,7 @@ class _Listing:
             f"{namespace[0]}.{plain.replace('/', '.')}".rstrip("."),
             _rank(namespace[: self._op.max_depth])[0],
         )
-        if not self.is_full_before(bound):
+        if not self._is_full_before(bound):
             return False
         ends = [0, *(match.end() for match in re.finditer("/", plain))]
         parents = [plain[:end] + _DELIMITER for end in ends if path[end:] < _DELIMITER]

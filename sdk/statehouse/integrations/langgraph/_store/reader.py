@@ -1,28 +1,23 @@
 """Runs the reads of a batch of store operations."""
 
 from collections.abc import Sequence
-from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from langgraph.store.base import GetOp, PutOp, SearchOp
 
-from statehouse import AsyncStatehouse, Get
-from statehouse._bridge import search_cache_of
-from statehouse.conversations._threads import recency
-from statehouse.conversations._threads.recency import Updated
-from statehouse.errors import TrimmedError
+from statehouse import AsyncStatehouse, Get, StateResult
+from statehouse._bridge import Filter, Keys, newest_rows
+from statehouse._values.names import is_shortened
 from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.store_layout import (
-    AGENTS,
+    Namespace,
     agent_of,
-    is_item,
+    has_own_prefix,
     item_address,
     key_prefix,
 )
-from statehouse.integrations.langgraph._store.filters import compile_filter
+from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.items import StoredItem
-from statehouse.integrations.langgraph._store.paging import ItemChangedError, Pager
 
 
 async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
@@ -38,55 +33,29 @@ async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[S
     return [items[query] for query in queries]
 
 
+def keys_of(namespace: Namespace) -> Keys:
+    """Return where the items in or below a namespace are. Other items may be there too."""
+    return Keys(
+        agent_of(namespace), key_prefix(namespace), is_agent_prefix=not namespace, only_items=True
+    )
+
+
 async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     """Return a page of the items that a search selects, most recently updated first."""
-    namespace, count = tuple(op.namespace_prefix), op.offset + op.limit
-    is_match = compile_filter(op.filter)
+    namespace = tuple(op.namespace_prefix)
 
-    async def select(agent_id: str, rows: list[Any]) -> list[Updated[StoredItem]]:
-        items = [StoredItem(agent_id, row) for row in rows if is_item(row.key)]
-        # Keys are shortened, so items of other namespaces may have the same prefix.
-        items = [item for item in items if item.names[0][: len(namespace)] == namespace]
-        if op.filter:
-            items = [item for item in items if is_match(item.value)]
-        return [Updated(item.updated_at, item.row, item) for item in items]
+    def is_in_namespace(agent_id: str, row: StateResult) -> bool:
+        return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
 
-    agents = (
-        [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
-    )
-    prefix = key_prefix(namespace)
-    pager = Pager(client, await search_cache_of(client), namespace, op.filter, select)
-    page = None
-    is_filtered_first_page = op.offset == 0 and bool(op.filter)
-    if (op.offset > 0 or is_filtered_first_page) and op.limit > 0:
-        # The pager reads in several steps. If the data changes under it, one scan follows.
-        with suppress(ItemChangedError, TrimmedError):
-            page = await pager.page(agents, op.offset, op.limit)
+    # Where names are shortened, items of other namespaces may have the same prefix.
+    is_exact = has_own_prefix(namespace) and not is_shortened(agent_of(namespace))
+    filter = Filter(conditions_of(op.filter), _value_of, None if is_exact else is_in_namespace)
+    rows = await newest_rows(client, keys_of(namespace), filter, op.offset, op.limit)
+    return [StoredItem(row.agent_id, row.record) for row in rows]
 
-    async def select_and_note(agent_id: str, rows: list[Any]) -> list[Updated[StoredItem]]:
-        selected = await select(agent_id, rows)
-        pager.note(agent_id, rows, selected)
-        return selected
 
-    if page is None:
-        found: list[Updated[StoredItem]] = []
-        for agent_id in agents:
-            found += await recency.newest(
-                client,
-                agent_id,
-                prefix,
-                count,
-                partial(select_and_note, agent_id),
-                # Without a filter, nearly every row is an item of the result.
-                rows_per_object=2 if op.filter else 1,
-            )
-        found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
-        page = [updated.item for updated in found[op.offset : count]]
-    may_have_next_page = len(page) == op.limit
-    # A filter's last page may have gone through many rows, which a repeat should not read again.
-    if may_have_next_page or (op.filter and op.offset > 0):
-        pager.remember()
-    return page
+def _value_of(row: StateResult) -> dict[str, Any]:
+    return StoredItem("", row).value
 
 
 def has_query(op: SearchOp) -> bool:

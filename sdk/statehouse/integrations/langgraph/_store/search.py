@@ -6,7 +6,9 @@ from typing import Any, NamedTuple
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
+from statehouse._bridge import search_agents
 from statehouse._search import hints
+from statehouse._shared.conditions import compile_conditions
 from statehouse.integrations.langgraph._format.store_layout import (
     AGENTS,
     agent_of,
@@ -14,7 +16,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
     key_prefix,
 )
 from statehouse.integrations.langgraph._store import reader
-from statehouse.integrations.langgraph._store.filters import compile_filter, conditions_of
+from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
 
@@ -28,12 +30,12 @@ class Match(NamedTuple):
 
 async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None) -> list[Match]:
     """Return the page of a search that has a query."""
-    count, namespace = op.offset + op.limit, op.namespace_prefix
-    agents = (
-        [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
-    )
-    options = index.search_options() if index else {"text": searchable_text}
-    matches = await _ranked(client, op, agents, count, options)
+    count = op.offset + op.limit
+    options = index.search_options() if index else {"text": hints.ItemText(searchable_text)}
+    if op.namespace_prefix:
+        matches = await _ranked_in_agent(client, op, agent_of(op.namespace_prefix), count, options)
+    else:
+        matches = await _ranked_in_all_agents(client, op, count, options)
     if len(matches) < count and index is None:
         # Without an index, the official stores return the newest items, whatever the query.
         newest = await reader.newest(client, op._replace(offset=0, limit=count))
@@ -42,11 +44,15 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
     return matches[op.offset : count]
 
 
-async def _ranked(
-    client: AsyncStatehouse, op: SearchOp, agents: list[str], count: int, options: dict[str, Any]
+async def _ranked_in_all_agents(
+    client: AsyncStatehouse, op: SearchOp, count: int, options: dict[str, Any]
 ) -> list[Match]:
+    where = _where(op, AGENTS)
+    hits = await search_agents(client, AGENTS, op.query or "", limit=count, where=where, **options)
+    if hits is not None:
+        return [Match(StoredItem(agent_id, hit.record), hit.score) for agent_id, hit in hits]
     matches: list[Match] = []
-    for agent_id in agents:
+    for agent_id in await client.list_agents(prefix=AGENTS, live=True):
         matches += await _ranked_in_agent(client, op, agent_id, count, options)
     return sorted(matches, key=lambda match: -(match.score or 0))[:count]
 
@@ -55,26 +61,34 @@ async def _ranked_in_agent(
     client: AsyncStatehouse, op: SearchOp, agent_id: str, count: int, options: dict[str, Any]
 ) -> list[Match]:
     """Return at least the best `count` items of one agent, if it has that many."""
-    namespace, is_match = tuple(op.namespace_prefix), compile_filter(op.filter or {})
-
-    def is_in_namespace(row: StateResult) -> bool:
-        return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
-
-    def may_match(row: StateResult) -> bool:
-        # The index has no attachments, so shortened names are known only once a hit is read.
-        is_candidate = has_names_in_record(agent_id, row.key) or is_in_namespace(row)
-        return is_candidate and is_match(StoredItem(agent_id, row).value)
-
-    where = hints.Where(may_match, conditions_of(op.filter))
-    find = partial(client.search, prefix=key_prefix(namespace), where=where)
+    find = partial(
+        client.search, prefix=key_prefix(op.namespace_prefix), where=_where(op, agent_id)
+    )
     limit = count
     while True:
         hits = await find(agent_id, op.query or "", limit=limit, **options)
         matches = [
             Match(StoredItem(agent_id, hit.record), hit.score)
             for hit in hits
-            if is_in_namespace(hit.record)
+            if _is_in_namespace(op, agent_id, hit.record)
         ]
         if len(matches) >= count or len(hits) < limit:
             return matches
         limit *= 2
+
+
+def _where(op: SearchOp, agent_id: str) -> hints.Where:
+    conditions = conditions_of(op.filter)
+    is_match = compile_conditions(conditions)
+
+    def may_match(row: StateResult) -> bool:
+        # The index has no attachments, so shortened names are known only once a hit is read.
+        is_candidate = has_names_in_record(agent_id, row.key) or _is_in_namespace(op, agent_id, row)
+        return is_candidate and is_match(StoredItem(agent_id, row).value)
+
+    return hints.Where(may_match, conditions)
+
+
+def _is_in_namespace(op: SearchOp, agent_id: str, row: StateResult) -> bool:
+    namespace = tuple(op.namespace_prefix)
+    return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace

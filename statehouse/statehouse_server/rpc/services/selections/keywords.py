@@ -17,7 +17,7 @@ from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 from statehouse_server.core.keys import agent_of
 from statehouse_server.core.pages import Page, Span
 from statehouse_server.core.pauses import Pause
-from statehouse_server.rpc.services.selections.page_words import phrases_of, words_of
+from statehouse_server.rpc.services.selections.page_words import phrases_of, text_function, words_of
 from statehouse_server.rpc.services.selections.source import Best, Hit, Part, Source, Steps
 
 _K1: Final = 1.2
@@ -82,7 +82,7 @@ class _Search:
         page, conditions = span.page, self._source.filter
         if not (span.is_pooled or self._source.reader.has_room):
             return False
-        index = yield from words_of(page, conditions.only_items)
+        index = yield from words_of(page, text_function(self._source.selection))
         verdicts = yield from conditions.test(span)
         if verdicts.untested or any(row in span.indexes for row in index.unindexed):
             return False

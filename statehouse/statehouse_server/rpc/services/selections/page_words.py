@@ -4,20 +4,23 @@ import sqlite3
 from array import array
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from sys import getsizeof
-from typing import Final
+from typing import Any, Final
 
 import msgspec
-from statehouse._shared import store_items, words
+from statehouse._shared import mcp_facts, store_items, words
 from statehouse._shared.conditions import as_fields
+from statehouse_proto.v2.state_pb2 import Selection
 
 from statehouse_server.core import limits
 from statehouse_server.core.pages import Page, PageRow
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.services.selections.filters import UNREADABLE, value_of
 
+TextOf = Callable[[str, Any], str | None]
+"""Returns the text of a key and its value. The key alone decides whether there is one."""
 Phrase = list[bytes]
 """The stems of a query's word. It has several if SQLite splits it, as at Devanagari's vowels."""
 
@@ -99,12 +102,12 @@ class PageWords:
                 break
         return sorted([row for row, _ in starts])
 
-    def read(self, rows: Sequence[PageRow], only_items: bool) -> Iterator[Pause]:
+    def read(self, rows: Sequence[PageRow], text_of: TextOf) -> Iterator[Pause]:
         """Builds the index."""
         rows_by_token = defaultdict[str, list[int]](list)
         with _tokenizer() as database:
             for index, row in enumerate(rows):
-                text = _text_of(row, only_items)
+                text = _text_of(row, text_of)
                 self.lengths.append(None if text is None else 0)
                 if isinstance(text, str):
                     database.execute(_INSERT, (index, text := words.normalize(text)))
@@ -134,13 +137,19 @@ class PageWords:
             self.lengths[index] = length
 
 
-def words_of(page: Page, only_items: bool) -> Generator[Pause, None, PageWords]:
+def text_function(selection: Selection) -> TextOf:
+    if selection.only_items:
+        return store_items.item_text
+    return mcp_facts.fact_text if selection.fact_text else words.record_text
+
+
+def words_of(page: Page, text_of: TextOf) -> Generator[Pause, None, PageWords]:
     """Returns a page's index, which is built when it is first used."""
-    name = "words", only_items
+    name = "words", text_of
     index: PageWords | None = page.recall(name)
     if index is None:
         index = PageWords()
-        yield from index.read(page.rows, only_items)
+        yield from index.read(page.rows, text_of)
         page.remember(name, index, index.size_bytes)
     return index
 
@@ -167,9 +176,9 @@ def _tokenizer() -> Iterator[sqlite3.Connection]:
         yield database
 
 
-def _text_of(row: PageRow, only_items: bool) -> object:
+def _text_of(row: PageRow, text_of: TextOf) -> object:
     """Returns a row's text, None if it has none, or UNREADABLE."""
-    text_of = store_items.item_text if only_items else words.record_text
+    only_items = text_of is store_items.item_text
     if text_of(row.key, None) is None:
         return None
     if len(row.value) > limits.KEYWORD_VALUE_BYTES_MAX:

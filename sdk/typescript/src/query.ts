@@ -1,0 +1,98 @@
+/** Queries: the records of many agents, by their fields. */
+import { parse } from "./json.js";
+import { checkedLimit, Listing, PAGE_SIZE } from "./listing.js";
+import { CALL_NAMES, checkOptions, type Names } from "./option-names.js";
+import { type Entry, pointOf, recordOf, type Value } from "./records.js";
+import { filterOf, idOf, selector } from "./selection.js";
+import type { CallOptions, Transport } from "./transport.js";
+
+/** Which records of the agents are wanted. */
+export interface CountOptions extends CallOptions {
+  /** Only this key of each agent. */
+  key?: string;
+  keyPrefix?: string;
+  /**
+   * For each field, its value, or an object of the operators `$eq`, `$ne`, `$gt`, `$gte`, `$lt`,
+   * `$lte`, `$in`, `$nin`, `$exists` and `$contains`. A field may be a dotted path. JSON that is no
+   * object has the one field `value`.
+   */
+  where?: Record<string, unknown>;
+  /** A commit number or a time. Defaults to the latest state. */
+  at?: number | Date | undefined;
+}
+
+/** Which records are wanted, and in which order. */
+export interface QueryOptions extends CountOptions {
+  /** The field to sort by. Records without it are last. The default is by agent and key. */
+  orderBy?: string | undefined;
+  descending?: boolean | undefined;
+  /** Defaults to all records. */
+  limit?: number | undefined;
+  /** Continue after the record with this `cursor`, in its snapshot. */
+  cursor?: string | undefined;
+}
+
+/** A record that a query found. */
+export type FoundRecord<T = Value> = Entry<T> & { agentId: string; cursor: string };
+
+const COUNT_NAMES: Names<CountOptions> = {
+  ...CALL_NAMES,
+  key: true,
+  keyPrefix: true,
+  where: true,
+  at: true,
+};
+const QUERY_NAMES: Names<QueryOptions> = {
+  ...COUNT_NAMES,
+  orderBy: true,
+  descending: true,
+  limit: true,
+  cursor: true,
+};
+
+export function query<T>(
+  transport: Transport,
+  agentPrefix: string,
+  options: QueryOptions,
+): Listing<FoundRecord<T>> {
+  return new Listing(async function* () {
+    checkOptions("query", options, QUERY_NAMES);
+    const { orderBy: order_by, descending } = options;
+    const wanted = { ...wantedOf(agentPrefix, options), order_by, descending };
+    let { cursor } = options;
+    for (let remaining = checkedLimit(options.limit); remaining > 0; ) {
+      const request = { ...wanted, cursor, limit: Math.min(remaining, PAGE_SIZE) };
+      const { records, next } = await transport.call("state/query", request, options);
+      yield records.map(
+        (found) =>
+          ({
+            ...recordOf<T>(found.record),
+            agentId: found.agent_id,
+            cursor: found.cursor,
+          }) as FoundRecord<T>,
+      );
+      if (next === null) return;
+      cursor = next;
+      remaining -= records.length;
+    }
+  });
+}
+
+export async function count(
+  transport: Transport,
+  agentPrefix: string,
+  options: CountOptions,
+): Promise<number> {
+  checkOptions("count", options, COUNT_NAMES);
+  return (await transport.call("state/count", wantedOf(agentPrefix, options), options)).count;
+}
+
+function wantedOf(agentPrefix: string, options: CountOptions) {
+  return {
+    agent_prefix: idOf(agentPrefix, "agentPrefix"),
+    key: selector(options, "key"),
+    key_prefix: selector(options, "keyPrefix"),
+    where: parse(filterOf(selector(options, "where") ?? {})) as Record<string, unknown>,
+    at: pointOf(options.at),
+  };
+}

@@ -1,0 +1,180 @@
+"""`query` and `count`. The store's test_selections.py also compares them to scans."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import uuid4
+
+import pytest
+from statehouse._session.session import Session
+from statehouse.errors import ProtocolError, TypeMismatchError
+from statehouse.models import Grant, Preview
+from statehouse_proto.v2 import state_pb2
+
+from statehouse import AsyncStatehouse, ConflictError, InvalidRequestError
+from tests.helpers.secure_cluster import SecureCluster
+
+AMOUNTS = [7000, 300, 9000, 7000]
+
+
+@dataclass
+class Claim:
+    amount: int
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client(namespace=f"test-{uuid4()}") as client:
+        with client.begin_transaction() as tx:
+            for number, amount in enumerate(AMOUNTS):
+                tx.put(f"claim/{number}", "claim", Claim(amount))
+                tx.put(f"claim/{number}", "claimant", "ada")
+            tx.put("claims", "claim", Claim(1))
+        yield client
+
+
+def claims(client, **options):
+    rows = client.query("claim/", key="claim", **options)
+    return [int(row.agent_id.removeprefix("claim/")) for row in rows]
+
+
+def test_a_query_selects_names_and_fields_in_either_order(client):
+    large = {"amount": {"$gt": 5000}}
+    assert claims(client, where=large, order_by="amount") == [0, 3, 2]
+    assert claims(client, where=large, order_by="amount", descending=True, limit=2) == [2, 0]
+    assert claims(client, limit=0) == []
+    assert client.count("claim/", key="claim", where=large) == 3
+    assert (client.count(""), client.count("claim/", key_prefix="claim")) == (9, 8)
+    assert client.count("", where={"value": "ada"}) == 4
+    (row,) = client.query("claims", type=Claim)
+    assert (row.agent_id, row.key, row.value, row.record.version) == (
+        "claims",
+        "claim",
+        Claim(1),
+        1,
+    )
+    with pytest.raises(TypeMismatchError, match="key 'claimant' of agent 'claim/0'"):
+        client.query("claim/", type=Claim)
+
+
+def test_a_removed_agent_is_there_before_its_removal(client):
+    before = client.head()
+    client.remove_agent("claim/1")
+    assert claims(client) == [0, 2, 3]
+    assert claims(client, at=before.commit_ts) == [0, 1, 2, 3]
+    assert claims(client, at=before.committed_at) == [0, 1, 2, 3]
+    assert client.as_of(before.commit_ts).count("claim/", key="claim") == 4
+
+
+def test_all_pages_are_one_snapshot_and_an_erasure_hides_no_other_record(client):
+    *_, last = client.query("claim/", key="claim", order_by="amount", limit=2)
+    client.put("claim/2", "claim", Claim(0))
+    client.put("claim/9", "claim", Claim(8000))
+    client.erase(last.agent_id, everything=True, timeout=0)
+    assert claims(client, order_by="amount", cursor=last.cursor) == [3, 2]
+
+
+def test_operands_are_compared_as_they_would_be_stored(client):
+    days = [datetime(2026, 3, day, tzinfo=UTC) for day in (1, 2)]
+    client.put("claim/0", "claim", {"opened": days[0], "amount": Decimal("900.50")})
+    client.put("claim/1", "claim", {"opened": days[1], "amount": Decimal("5000.10")})
+    assert claims(client, where={"opened": {"$lt": days[1]}}) == [0]
+    assert claims(client, where={"opened": {"$in": (days[1],)}}) == [1]
+    assert claims(client, where={"amount": {"$gt": Decimal(5000), "$lt": 6000}}) == [1]
+    assert claims(client, where={"amount": Decimal("900.50")}) == [0]
+    assert claims(client, where={"amount": {"$gt": 8000, "$lt": float("inf")}}) == [2]
+
+
+@pytest.mark.parametrize("preview_bytes", [None, 5])
+def test_values_that_the_node_does_not_test_take_their_places(client, preview_bytes):
+    client.put("claim/4", "claim", {"amount": 500, "scan": "x" * 100_000})
+    client.put("claim/5", "claim", {"amount": 8000, "scan": "x" * 1_500_000})
+    client.put("claim/6", "claim", {"amount": "z" * 100_000})
+    client.put("claim/7", "claim", {"amount": "y" * 2000})
+    options = {"key": "claim", "order_by": "amount", "limit": 1, "preview_bytes": preview_bytes}
+    rows, cursor = [], None
+    while page := client.query("claim/", cursor=cursor, **options):
+        rows, cursor = rows + page, page[-1].cursor
+    assert [int(row.agent_id[-1]) for row in rows] == [1, 4, 0, 3, 5, 2, 7, 6]
+    assert isinstance(rows[4].value, Preview if preview_bytes else dict)
+    assert client.count("claim/", where={"amount": {"$gt": 7500}}) == 2
+
+
+def test_conditions_that_the_node_does_not_take_are_tested_too(client):
+    where = {"amount": {"$in": list(range(400, 9000))}}
+    assert claims(client, where=where, order_by="amount", limit=1) == [0]
+    assert client.count("claim/", where=where) == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"where": {"amount": {"$over": 1}}}, r"Unsupported operator: \$over"),
+        ({"where": {"amount": {"$in": "abc"}}}, r"\$in needs a list"),
+        ({"where": lambda record: True}, "must be a dict"),
+        ({"key": "claim", "key_prefix": "c"}, "not both"),
+        ({"key": ""}, "key is empty"),
+        ({"descending": True}, "needs order_by"),
+        ({"order_by": ["a", "b"]}, "order_by is"),
+        ({"at": "start"}, "belongs to one agent"),
+        ({"limit": -1}, "limit"),
+        ({"cursor": "17"}, "pass the cursor of a record"),
+    ],
+)
+def test_a_mistake_is_named(client, options, message):
+    with pytest.raises(InvalidRequestError, match=message):
+        client.query("claim/", **options)
+
+
+def test_a_cursor_of_another_order_is_refused(client):
+    (row,) = client.query("claim/", limit=1)
+    with pytest.raises(InvalidRequestError, match="another order"):
+        client.query("claim/", order_by="amount", cursor=row.cursor)
+
+
+def test_a_transaction_does_not_overwrite_a_record_that_changed_after_its_query(cluster, client):
+    def raise_amount():
+        with client.begin_transaction() as tx:
+            (row,) = client.query("claims")
+            other.put("claims", "claim", Claim(2))
+            tx.put("claims", "claim", Claim(row.value["amount"] + 1))
+
+    with cluster.client(namespace=client.namespace) as other, pytest.raises(ConflictError):
+        raise_amount()
+
+
+def test_the_asyncio_client(client):
+    async def read():
+        url = ",".join(client._config.endpoints)
+        async with AsyncStatehouse(url, client.namespace, follower_reads=True) as other:
+            rows = await other.query("claim/", key="claim", order_by="amount", verified=True)
+            return [row.value["amount"] for row in rows], await other.count("claim/")
+
+    assert asyncio.run(read()) == (sorted(AMOUNTS), 8)
+
+
+def test_a_node_that_ignores_the_selection_is_refused(client, monkeypatch):
+    collect = Session.collect
+
+    def as_an_old_node(session, request, *arguments, **options):
+        scan = state_pb2.ScanRequest()
+        scan.CopyFrom(request)
+        scan.ClearField("selection")
+        return collect(session, scan, *arguments, **options)
+
+    monkeypatch.setattr(Session, "collect", as_an_old_node)
+    for call in (client.query, client.count, lambda agent_id: client.search(agent_id, "amount")):
+        with pytest.raises(ProtocolError, match="upgrade all nodes"):
+            call("claims")
+
+
+def test_a_limited_user_gets_what_they_may_read_without_a_logged_denial(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        cluster.create_user("bob", Grant.on("default/claim/1", "read"))
+        for number in range(3):
+            admin.put(f"claim/{number}", "claim", {"amount": number, "scan": "x" * 1_500_000})
+        logged = len(admin.auth.audit_log())
+        with cluster.client("bob") as bob:
+            assert (claims(bob, order_by="amount"), bob.count("")) == ([1], 1)
+        assert len(admin.auth.audit_log()) == logged
