@@ -430,7 +430,7 @@ class Steps:
         self.node.skip_log()
         kept = {"versions": versions, "max_age": timedelta(seconds=max_age)}
         try:
-            self.admin.retention.set(agents=agents, keys=keys, **kept)
+            self.admin.retention.set(agents=agents, keys=keys, partial_names=True, **kept)
         except errors.InvalidRequestError as error:
             require("keeps for ever" in str(error), f"a rule was refused: {error}")
             return
