@@ -6,6 +6,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
+from statehouse._calls import reads
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving
@@ -67,6 +68,25 @@ def test_a_merge_keeps_the_parents_value_when_an_inherited_ttl_ends(tmp_path, us
             assert await client.get("main", "plan") == "new"
             differences = await client.diff("main", other="draft")
             assert [change.key for change in differences.keys] == ["k"]
+
+    run(scenario)
+
+
+def test_an_inherited_ttl_that_ends_during_a_merge_deletes_nothing(tmp_path, monkeypatch):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            await client.put("main", "k", 1)
+            await attach(client)
+            lifetimes = reads.lifetimes
+
+            async def after_the_expiry(session, namespace, agent_id, at, keys):
+                if "k" in keys:
+                    await pass_time(0.6)
+                return await lifetimes(session, namespace, agent_id, at, keys)
+
+            monkeypatch.setattr(reads, "lifetimes", after_the_expiry)
+            await client.merge("draft", "main")
+            assert [await client.get(name, "k") for name in ("main", "draft")] == [1, None]
 
     run(scenario)
 
