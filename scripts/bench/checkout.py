@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.15.0"
-RELEASE_COMMIT: Final = "1b597cb2"
+RELEASE: Final = "0.16.0"
+RELEASE_COMMIT: Final = "822227a4"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:

@@ -20,7 +20,10 @@ def accepted_changes(release):
 
 
 def test_interfaces_change_only_by_addition():
-    release = frozen.RELEASES[-1]
+    # A release in development may have frozen data before its interfaces are final.
+    *_, release = (
+        name for name in frozen.RELEASES if (frozen.DIRECTORY / name / "interfaces.txt").exists()
+    )
     lines = (frozen.DIRECTORY / release / "interfaces.txt").read_text("utf-8").splitlines()
     changes = interfaces.breaking_changes(lines, interfaces.describe())
     accepted = accepted_changes(release)
