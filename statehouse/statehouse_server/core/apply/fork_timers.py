@@ -146,9 +146,8 @@ class ForkTimers:
 
     def _inherits_value(self, agent: bytes, key: bytes) -> bool:
         latest = self._commits.latest_of(agent, key)
-        if latest is None or latest[2] in _WITHOUT_VALUE:
-            return False
-        return latest[1] < self._commits.held_since(agent, key, latest)
+        has_value = latest is not None and latest[2] not in _WITHOUT_VALUE
+        return has_value and self._commits.inherits(agent, key)
 
     def _start(self, agent: bytes, key: bytes, job: Job) -> TtlRow | None:
         ttl_us = self._inherited_ttl_us(agent, key)

@@ -83,7 +83,8 @@ class TtlRow(NamedTuple):
 
 
 def encode_ttl(ttl: TtlRow) -> bytes:
-    return _TTL_ROW_WITH_LOG_TIME.pack(*ttl) if ttl.ahead_us else _TTL_ROW.pack(*ttl[:4])
+    row = _TTL_ROW_WITH_LOG_TIME.pack(*ttl)
+    return row if ttl.ahead_us else row[: _TTL_ROW.size]
 
 
 def decode_ttl(row: bytes) -> TtlRow:
