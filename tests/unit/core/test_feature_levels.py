@@ -36,7 +36,7 @@ LIMITS[5] = LIMITS[4] | {
     "TRIMMED_PINS_MAX": 512,
 }
 LIMITS[7] = LIMITS[6] = LIMITS[5]
-LIMITS[8] = LIMITS[7] | {"FORK_TTL_ROWS_MAX": 128}
+LIMITS[8] = LIMITS[7] | {"ATTRIBUTES_MAX": 32, "FORK_TTL_ROWS_MAX": 128}
 
 
 def test_consensus_and_the_engine_agree_on_the_first_level():

@@ -82,10 +82,10 @@ def test_a_touch_adds_no_row(history):
     assert [history.store.count(table) for table in Table] == before
 
 
-def test_a_touch_ignores_inherited_values(history):
+def test_a_touch_reaches_inherited_values_also_under_a_reused_name(history):
     history.commit(system_operation(Fork("a", 1), agent="b"))
     history.commit(system_operation(Removal(), agent="a"))
     history.commit(system_operation(Fork("b", 2), agent="a"))
 
     assert history.value("k") == b"1"
-    assert history.commit(touch("k"), touch("k", agent="b")).versions == (0, 0)
+    assert history.commit(touch("k"), touch("k", agent="b")).versions == (1, 1)
