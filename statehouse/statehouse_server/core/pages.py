@@ -124,6 +124,9 @@ class Page:
 
         It takes over the columns, so that a write costs the next search one row and not a page.
         """
+        earlier = dict(zip(self.row_keys, self.rows, strict=True))
+        if all(earlier.get(row_key) == row for row_key, row in changes.items()):
+            return self
         new_rows = [row for row in changes.values() if row is not None]
         rows = self.rows + new_rows
         unchanged = [n for n, row_key in enumerate(self.row_keys) if row_key not in changes]

@@ -238,8 +238,9 @@ class PagePool:
             else:
                 self._past.move_to_end((keys, at))
             same_through = min(at, entry.at)
-            marks = entry.marks.items() if at != entry.at else ()
-            return Found(entry, entry.page, [key for key, ts in marks if ts > same_through])
+            # Even at the page's own commit_ts: a version that was replaced may be trimmed by now.
+            stale_keys = [key for key, ts in entry.marks.items() if ts > same_through]
+            return Found(entry, entry.page, stale_keys)
 
     def has_range(self, keys: Keys, start: bytes, end: bytes, at: int, pages_max: int) -> bool:
         """Whether at most so many pages have all keys with start < key <= end."""

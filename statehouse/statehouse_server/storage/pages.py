@@ -139,17 +139,17 @@ class PageReader:
         try:
             yield Span(page, indexes, entry is not None) if indexes else None
         finally:
-            if entry is not None:
-                self._room_bytes -= page.size_bytes
-                if page.size_bytes != size_bytes:  # The reader has derived something.
-                    self._pool.update(entry, page, self._at)
+            self._room_bytes -= page.size_bytes
+            has_derived = page.size_bytes != size_bytes
+            if entry is not None and has_derived:
+                self._pool.update(entry, page, self._at)
 
     def _offer(self, keys: Keys, extent: Extent, page: Page) -> Entry | None:
         self._pool.counts.misses += 1
         return self._pool.add(keys, extent, page, self._at, self._epoch) if self.has_room else None
 
     def _is_kept(self, found: Found, page: Page) -> bool:
-        if page is found.page:
+        if not found.stale_keys:
             return True
         if len(page.rows) > 2 * _PAGE_ROWS or page.stored_bytes > 4 * _PAGE_BYTES:
             self._pool.discard(found.entry)  # The next read splits it.

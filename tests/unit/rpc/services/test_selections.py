@@ -305,6 +305,24 @@ async def test_a_write_costs_the_next_selection_one_row(served):
     assert (keys_of(before), counts.misses) == (["k007"], misses)
 
 
+def test_a_pooled_page_does_not_serve_a_version_that_was_trimmed_since(tmp_path):
+    clock = [1_700_000_000_000_000]
+
+    async def scenario():
+        async with serving(tmp_path, now_us=lambda: clock[-1]) as served:
+            await served.commit(rule(versions=1))
+            first = await served.commit(("a", "k", "1"))
+            assert (await select(served, count=True)).selected.count == 1
+            await served.commit(("a", "k", "2"))
+            for _ in range(4):
+                clock.append(clock[-1] + 2 * 3600 * 10**6)
+                await served.trim_step()
+            with pytest.raises(CallError, match="no longer kept"):
+                await select(served, at=first.commit_ts, count=True)
+
+    run(scenario)
+
+
 @on_a_node
 async def test_no_erased_value_stays_in_the_pool(served):
     def pooled():

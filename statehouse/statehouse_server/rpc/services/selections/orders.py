@@ -5,7 +5,6 @@ from collections.abc import Generator, Iterator, Sequence
 from itertools import groupby
 from typing import Any, Final
 
-import msgspec
 from statehouse._shared import conditions, store_items
 from statehouse_proto.v2.state_pb2 import Position, Selected
 
@@ -207,8 +206,8 @@ def paths(source: Source) -> Iterator[Part]:
 def position_value(position: Position) -> Any:
     """Decodes the value of a position. Raises ValueError."""
     try:
-        return msgspec.json.decode(position.value)
-    except (msgspec.MsgspecError, RecursionError):
+        return json.loads(position.value)
+    except (ValueError, RecursionError):
         raise ValueError("after.value is not JSON") from None
 
 

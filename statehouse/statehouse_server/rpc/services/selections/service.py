@@ -48,7 +48,7 @@ _SHORT_BYTES: Final = 512 * 1024
 _SHORT_DISK_ROWS: Final = 260
 """A selection that exceeds one of these starts again as a stream, which has keepalives."""
 _PART_OVERHEAD_BYTES: Final = 256
-_POSITION_BYTES_MAX: Final = 64 * 1024
+_POSITION_BYTES_MAX: Final = 4 * limits.NAME_BYTES_MAX
 
 _MODULES: Final = {
     "nearest": "statehouse._shared.cosines",
@@ -109,7 +109,7 @@ def check_selection(request: ScanRequest) -> None:
 
 def _check_position(selection: Selection, order: str | None) -> None:
     after = selection.after
-    if len(after.agent_id) + len(after.key) > _POSITION_BYTES_MAX:
+    if len((after.agent_id + after.key).encode()) > _POSITION_BYTES_MAX:
         raise ValueError("after has names that are too long")
     if order in ("newest", "by_field"):
         value = orders.position_value(after)
