@@ -97,6 +97,8 @@ class Found(NamedTuple):
     entry: Entry
     page: Page
     stale_keys: list[bytes]
+    later_count: int
+    """How many of those were written after that commit_ts, and so stay marked."""
 
 
 @dataclass(slots=True)
@@ -240,7 +242,8 @@ class PagePool:
             same_through = min(at, entry.at)
             # Even at the page's own commit_ts: a version that was replaced may be trimmed by now.
             stale_keys = [key for key, ts in entry.marks.items() if ts > same_through]
-            return Found(entry, entry.page, stale_keys)
+            later_count = sum([entry.marks[key] > at for key in stale_keys])
+            return Found(entry, entry.page, stale_keys, later_count)
 
     def has_range(self, keys: Keys, start: bytes, end: bytes, at: int, pages_max: int) -> bool:
         """Whether at most so many pages have all keys with start < key <= end."""
@@ -282,13 +285,17 @@ class PagePool:
                 return None
             marks = self._writes_since(keys, extent, at)
             if marks is not None and not self._has_later_page(keys, extent, at):
-                entry = Entry((keys, None), extent, page, at, at, marks)
-            elif epoch == self.epoch:
-                entry = Entry((keys, at), extent, page, at, at)
-            else:
+                return self._insert(Entry((keys, None), extent, page, at, at, marks))
+        return self.add_past(keys, extent, page, at, epoch)
+
+    def add_past(
+        self, keys: Keys, extent: Extent, page: Page, at: int, epoch: int | None
+    ) -> Entry | None:
+        """Like `add`, for a page that is to serve only `at`."""
+        with self._lock:
+            if epoch != self.epoch or not self.capacity_bytes:
                 return None
-            self._insert(entry)
-            return entry
+            return self._insert(Entry((keys, at), extent, page, at, at))
 
     def update(self, entry: Entry, page: Page, at: int) -> bool:
         """Offers the entry's page as it is at `at`, and counts its growth. True if it is kept."""
@@ -306,7 +313,7 @@ class PagePool:
                 self._remove(entry)
 
     def _entry_after(self, keys: Keys, position: bytes, at: int) -> Entry | None:
-        for layer in (self._present.get(keys), self._past.get((keys, at))):
+        for layer in (self._past.get((keys, at)), self._present.get(keys)):
             entry = None if layer is None else next(layer.following(position), None)
             if entry is not None and entry.extent.start <= position and entry.since <= at:
                 return entry
@@ -344,7 +351,7 @@ class PagePool:
         keys, at = entry.layer
         return (self._present, keys) if at is None else (self._past, entry.layer)
 
-    def _insert(self, entry: Entry) -> None:
+    def _insert(self, entry: Entry) -> Entry:
         layers, name = self._layers_of(entry)
         if name in layers:
             for replaced in layers[name].overlapping(entry.extent.start, entry.extent.end):
@@ -361,6 +368,7 @@ class PagePool:
         if entry.extent.has_forks:
             self._with_forks.add(entry)
         self._count(entry)
+        return entry
 
     def _count(self, entry: Entry) -> None:
         size_bytes = entry.page.size_bytes

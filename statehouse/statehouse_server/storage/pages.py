@@ -36,6 +36,8 @@ _PAGE_PATHS: Final = 64
 """Each path takes a seek, and a write drops their page."""
 _BYTES_PER_PAUSE: Final = 32 * 1024
 """The read of the records pauses by their number."""
+_REREAD_KEYS_MAX: Final = 4
+"""If each read of an earlier point would read more keys again, that point gets its own page."""
 _POOL_SHARE: Final = 0.75
 """What one read may fill. A larger scope keeps its first pages, instead of evicting them itself."""
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
@@ -67,8 +69,8 @@ class PageReader:
         self._epoch = epoch
         self._room_bytes = pool.capacity_bytes * _POOL_SHARE
         self._has_read_forks = False
-        self.disk_rows = 0
-        """How many rows it has put into new pages, each agent's first read counting as one more."""
+        self.unkept_rows = 0
+        """How many rows and agents it has read that the pool had no room for."""
 
     def is_pooled(self, scope: Scope, pages_max: int) -> bool:
         """Whether the pool has all of a scope, in at most so many pages."""
@@ -119,7 +121,7 @@ class PageReader:
             if (found := self._pool.find(keys, position, self._at)) is not None:
                 rows, extent = None, found.entry.extent
                 page = (yield from self._refreshed(found)) if found.stale_keys else found.page
-                entry = found.entry if self._is_kept(found, page) else None
+                entry = self._keep(keys, found, page) if found.stale_keys else found.entry
             elif scope.is_agent_prefix and not self.has_room:
                 break
             else:
@@ -148,13 +150,14 @@ class PageReader:
         self._pool.counts.misses += 1
         return self._pool.add(keys, extent, page, self._at, self._epoch) if self.has_room else None
 
-    def _is_kept(self, found: Found, page: Page) -> bool:
-        if not found.stale_keys:
-            return True
+    def _keep(self, keys: Keys, found: Found, page: Page) -> Entry | None:
+        """Offers a page whose stale keys were read again."""
+        if found.later_count > _REREAD_KEYS_MAX and self._epoch is not None:
+            return self._pool.add_past(keys, found.entry.extent, page, self._at, self._epoch)
         if len(page.rows) > 2 * _PAGE_ROWS or page.stored_bytes > 4 * _PAGE_BYTES:
             self._pool.discard(found.entry)  # The next read splits it.
-            return False
-        return self._pool.update(found.entry, page, self._at)
+            return None
+        return found.entry if self._pool.update(found.entry, page, self._at) else None
 
     def _refreshed(self, found: Found) -> Generator[Pause, None, Page]:
         changes: dict[bytes, PageRow | None] = {}
@@ -173,7 +176,7 @@ class PageReader:
     ) -> Generator[Pause, None, tuple[Page, Extent]]:
         kept: list[PageRow] = []
         size_bytes, rows_max = 0, _PAGE_PATHS if scope.delimiter else _PAGE_ROWS
-        pause_at_bytes = _BYTES_PER_PAUSE
+        pause_at_bytes, is_unkept = _BYTES_PER_PAUSE, not self.has_room
         for row in rows:
             if row is None:
                 yield None
@@ -181,6 +184,7 @@ class PageReader:
             if row.row_key > end:
                 break
             kept.append(row)
+            self.unkept_rows += is_unkept
             size_bytes += len(row.value) + len(row.attachment)
             if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
                 end = _position(scope, *names(row.row_key)[1:])
@@ -188,7 +192,6 @@ class PageReader:
             if size_bytes >= pause_at_bytes or scope.delimiter:
                 pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
                 yield None
-        self.disk_rows += len(kept)
         return Page(kept), Extent(start, end, False, self._has_read_forks)
 
     def _rows_after(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
@@ -222,7 +225,7 @@ class PageReader:
     def _rows_of(self, scan: AgentScan) -> Iterator[PageRow | Pause]:
         namespace, agent_id = scan.scope.namespace, scan.scope.agent_id
         agent = agent_key(namespace, agent_id)
-        self.disk_rows += 1
+        self.unkept_rows += not self.has_room
         yield from self._verify(namespace, agent_id)
         if len(self._lineage.segments(namespace, agent_id, self._at, reads=None)) > 1:
             self._has_read_forks = True

@@ -74,6 +74,14 @@ async def erase(served, agent_id, **erasure):
         await asyncio.sleep(0.005)
 
 
+async def trim(served, clock):
+    """A later commit lets the results of the earlier ones expire, and with them their history."""
+    clock.append(clock[-1] + 2 * 3600 * 10**6)
+    await served.commit(operation("other", "k", "1", namespace="other"))
+    for _ in range(4):
+        await served.trim_step()
+
+
 def value_of(record):
     return json.loads(record.value.json) if record.value.json else record.value.raw
 
@@ -90,7 +98,10 @@ class Trial:
     async def change(self):
         random, served, last = self.random, self.served, max(self.agents_at)
         agent_id, existing, roll = random.choice(AGENTS), set(self.agents_at[last]), random.random()
-        if roll < 0.75 or not existing:
+        if len(self.agents_at) % 12 == 0:
+            await served.commit(rule("s/", versions=random.choice([1, 2])))
+            await trim(served, self.clock)
+        elif roll < 0.75 or not existing:
             keys = random.sample(KEYS, random.choice([1, 1, 2, 12]))
             await served.commit(*(self._write(agent_id, key) for key in keys))
             existing.add(agent_id)
@@ -100,14 +111,8 @@ class Trial:
         elif roll < 0.85:
             await served.commit(change(agent_id, removal={}))
             existing.remove(agent_id)
-        elif roll < 0.93:
-            await erase(served, agent_id, **random.choice([{"prefix": "x/"}, {"key": ":1"}]))
         else:
-            await served.commit(rule("s/", versions=random.choice([1, 2])))
-            self.agents_at[served.files.store.head.commit_ts] = existing
-            self.clock.append(self.clock[-1] + 2 * 3600 * 10**6)
-            for _ in range(4):
-                await served.trim_step()
+            await erase(served, agent_id, **random.choice([{"prefix": "x/"}, {"key": ":1"}]))
         self.agents_at[served.files.store.head.commit_ts] = existing
 
     def _write(self, agent_id, key):
@@ -270,6 +275,7 @@ def sorted_by_n(rows, descending):
 def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 5)
     monkeypatch.setattr(pages, "_PAGE_PATHS", 3)
+    monkeypatch.setattr(pages, "_REREAD_KEYS_MAX", 1)
     monkeypatch.setattr(page_pool, "_MARKS_MAX", 3)
     monkeypatch.setattr(page_pool, "_LOGGED_WRITES_MAX", 30)
     clock = [1_700_000_000_000_000]
@@ -287,6 +293,7 @@ def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
                 assert pool.size_bytes <= pool_bytes
             for view, _ in trial.paused:
                 view.close()
+            assert served.files.store.head.trimmed
             assert bool(pool.counts.hits) == bool(pool_bytes)
             assert pool.counts.evictions or pool_bytes != 40_000
 
@@ -314,9 +321,7 @@ def test_a_pooled_page_does_not_serve_a_version_that_was_trimmed_since(tmp_path)
             first = await served.commit(("a", "k", "1"))
             assert (await select(served, count=True)).selected.count == 1
             await served.commit(("a", "k", "2"))
-            for _ in range(4):
-                clock.append(clock[-1] + 2 * 3600 * 10**6)
-                await served.trim_step()
+            await trim(served, clock)
             with pytest.raises(CallError, match="no longer kept"):
                 await select(served, at=first.commit_ts, count=True)
 

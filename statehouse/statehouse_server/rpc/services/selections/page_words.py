@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from itertools import accumulate, chain, islice
 from sys import getsizeof
 from typing import Any, Final
 
@@ -28,7 +29,8 @@ _TERMS_PER_STEP: Final = 128
 _OVERHEAD_BYTES: Final = 1500
 _INSERT: Final = "INSERT INTO texts(rowid, text) VALUES (?, ?)"
 _STEMS: Final = (
-    "SELECT CAST(term AS BLOB), group_concat(doc), group_concat(offset) FROM stems GROUP BY term"
+    "SELECT CAST(term AS BLOB), count(*), group_concat(doc), group_concat(offset)"
+    " FROM stems GROUP BY term"
 )
 _decode_numbers = msgspec.json.Decoder(list[int]).decode
 
@@ -48,11 +50,13 @@ class _Postings:
         parts = self._terms, self._term_starts, self._numbers, self._number_starts
         return sum(map(getsizeof, parts))
 
-    def add(self, term: bytes, numbers: Iterable[int]) -> None:
-        self._terms += term + b" "
-        self._term_starts.append(len(self._terms))
-        self._numbers.extend(numbers)
-        self._number_starts.append(len(self._numbers))
+    def add(self, terms: Sequence[bytes], counts: Iterable[int], numbers: list[int]) -> None:
+        """Adds terms, each of which has so many of the numbers."""
+        self._terms += b" ".join(terms) + b" "
+        lengths = [len(term) + 1 for term in terms]
+        self._term_starts.extend(accumulate(lengths, initial=self._term_starts.pop()))
+        self._numbers.fromlist(numbers)
+        self._number_starts.extend(accumulate(counts, initial=self._number_starts.pop()))
 
     def of(self, term: bytes) -> Sequence[int]:
         start = self._terms.find(b" " + term + b" ")
@@ -118,20 +122,20 @@ class PageWords:
                 yield None
             database.commit()
             yield from self._read_stems(database.execute(_STEMS))
-        for count, (token, indexes) in enumerate(rows_by_token.items(), 1):
-            self._rows_by_token.add(token.encode(), indexes)
-            if count % _TERMS_PER_STEP == 0:
-                yield None
+        tokens = iter(rows_by_token.items())
+        while batch := dict(islice(tokens, _TERMS_PER_STEP)):
+            indexes = [*chain.from_iterable(batch.values())]
+            self._rows_by_token.add([*map(str.encode, batch)], map(len, batch.values()), indexes)
+            yield None
 
     def _read_stems(self, stems: sqlite3.Cursor) -> Iterator[Pause]:
         lengths = Counter[int]()
         while batch := stems.fetchmany(_TERMS_PER_STEP):
-            occurrences = []
-            for stem, rows, places in batch:
-                occurrences += (indexes := _decode_numbers(f"[{rows}]"))
-                self._rows_by_stem.add(stem, indexes)
-                self._places_by_stem.add(stem, _decode_numbers(f"[{places}]"))
-            lengths.update(occurrences)
+            terms, counts, rows, places = zip(*batch, strict=True)
+            indexes = _decode_numbers(f"[{','.join(rows)}]")
+            self._rows_by_stem.add(terms, counts, indexes)
+            self._places_by_stem.add(terms, counts, _decode_numbers(f"[{','.join(places)}]"))
+            lengths.update(indexes)
             yield None
         for index, length in lengths.items():
             self.lengths[index] = length

@@ -45,8 +45,9 @@ _THROTTLE_AFTER_S: Final = 0.05
 """Earlier than other reads, because many new workers search at once, as after a deployment."""
 _SHORT_S: Final = 0.5
 _SHORT_BYTES: Final = 512 * 1024
-_SHORT_DISK_ROWS: Final = 260
-"""A selection that exceeds one of these starts again as a stream, which has keepalives."""
+_SHORT_UNKEPT_ROWS: Final = 64
+"""A selection that exceeds one of these starts again as a stream, which has keepalives. Only
+the pages in the pool are not lost then."""
 _PART_OVERHEAD_BYTES: Final = 256
 _POSITION_BYTES_MAX: Final = 4 * limits.NAME_BYTES_MAX
 
@@ -154,8 +155,11 @@ class _Reply:
         """What to verify before the rows are read."""
 
     @property
-    def disk_rows(self) -> int:
-        return self._source.reader.disk_rows + self._source.window_rows
+    def is_long(self) -> bool:
+        """Whether it has read much that a second attempt would read again."""
+        source = self._source
+        has_many_windows = source.window_rows > limits.GET_MANY_KEYS_MAX
+        return has_many_windows or source.reader.unkept_rows > _SHORT_UNKEPT_ROWS
 
     def rows(self) -> Iterator[_Found | Selected | Pause]:
         last_agent_id = None
@@ -234,7 +238,7 @@ class _OneMessage:
                 if self._size_bytes > _SHORT_BYTES:
                     return False
             if now_s() >= pause_at_s:
-                return reply.disk_rows <= _SHORT_DISK_ROWS and pause_at_s < self._stop_at_s
+                return not reply.is_long and pause_at_s < self._stop_at_s
         self.message = reply.build(self._collected)
         return False
 
