@@ -5,6 +5,7 @@ A scenario's name starts with the method, operation, precondition or background 
 
 import asyncio
 from hashlib import sha256
+from itertools import product
 
 from statehouse_server.core import large_values
 from statehouse_server.core.keys import agent_key
@@ -35,18 +36,14 @@ SELECTIONS = {
     "of paths": {"delimiter": "/", "limit": 1000},
     "counted": {"count": True},
 }
-
-
-def selections(title, *, is_agent_prefix=False, **fields):
-    return {
-        f"state.Scan {name}{title}": fields
-        | {"selection": selection | {"is_agent_prefix": is_agent_prefix}}
-        for name, selection in SELECTIONS.items()
-    }
-
+SELECTED_SCOPES = {
+    "in the agent": AGENT,
+    "in the fork": NAMESPACE | {"agent_id": "fork"},
+    "across agents": NAMESPACE,
+    "across agents early": NAMESPACE | {"at": AT_EARLY},
+}
 
 READS_OF_AN_AGENT = {
-    **selections(""),
     "state.Get": {"key": "k"},
     "state.Get by version": {"key": "k", "version": 1},
     "state.Get verified": {"key": "k", "verified": {}},
@@ -83,8 +80,6 @@ READS_OF_AN_AGENT = {
 """These run on the agent and on its fork."""
 
 OTHER_READS = {
-    **selections(" across agents", is_agent_prefix=True, **NAMESPACE),
-    **selections(" across agents early", is_agent_prefix=True, at=AT_EARLY, **NAMESPACE),
     "state.GetIdempotencyKey": {"idempotency_key": NAMESPACE | {"key": "k"}},
     "state.ReadMany": {"queries": [AGENT | {"key": "k"}, AGENT | {"prefix": "many/"}]},
     "state.ListAgents": NAMESPACE,
@@ -196,6 +191,7 @@ class Scenarios:
 
     async def run(self):
         await self._reads()
+        await self._selections()
         await self._commits()
         await self._v1_transaction()
         await self._uploads()
@@ -236,6 +232,13 @@ class Scenarios:
             await self._call(name, **fields)
         also = [{"agent_id": "a", "key": key, "version": 1} for key in many_keys(self._size)[:1024]]
         await self._call("history.Impact", **AGENT, key="k", version=1, also=also)
+
+    async def _selections(self):
+        """Each begins with an empty pool, and so reads its rows."""
+        for (title, scope), (name, fields) in product(SELECTED_SCOPES.items(), SELECTIONS.items()):
+            self._store.page_pool = self._store.page_pool.successor(self._store.head.commit_ts)
+            selection = fields | {"is_agent_prefix": "agent_id" not in scope}
+            await self._call(f"state.Scan {name} {title}", **scope, selection=selection)
 
     async def _commits(self):
         for name, fields in CONDITIONS.items():

@@ -42,6 +42,7 @@ BUDGETS = {
     "_BYTES_PER_ITERATOR": 4096,
     "_BATCH_ROWS_MAX": 8,
     "_LARGE_TABLE_BATCH_ROWS": 2,
+    "_KEYS_PER_BATCH": 8,
     "_PAGE_ROWS": 8,
     "_PAGE_PATHS": 8,
     "_BYTES_PER_PAUSE": 4096,
@@ -59,7 +60,9 @@ EXCEPTIONS = {
     # These seek a fixed number of keys, or those of one commit, whatever the size of their values.
     histories.large_values_deleted_together: [
         "history.PreviewRule",
-        "state.Scan verified of the fork",
+        "state.Scan * the fork",
+        "state.Scan * across agents*",
+        "state.Nearest *",
     ],
     # The stored results of that level have not expired yet.
     histories.pins_of_an_earlier_level: ["state.Commit out of order"],
@@ -69,6 +72,7 @@ EXCEPTIONS = {
         "* the fork",
         # These read the fork among other agents.
         "state.ListAgents live",
+        "state.Scan * across agents*",
         "state.FindText*",
         "state.ListAttributeHistory*",
         "history.RecentAgents*",

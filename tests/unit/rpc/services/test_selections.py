@@ -33,7 +33,14 @@ from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
 
 AGENTS = ["s/a", "s/ab", "s/b", "s/c", "t"]
 KEYS = [f"{path}:{n}" for path in ("", "x/", "x/y/", "z/") for n in range(5)] + ["x", "x/", "é"]
-TEXTS = ["running dogs", "a dog ran", "Café cafe", "我喜欢喝绿茶", "मुझे चाय पसंद है", "hotdog dog dog"]
+TEXTS = [
+    "running dogs",
+    "a dog-ran, C++",
+    "Café cafe",
+    "我喜欢喝绿茶",
+    "मुझे चाय पसंद है",
+    "hotdog dog dog",
+]
 FIELD_VALUES = [None, True, 0, 1, 2.5, -3, "", "a", "ab", "é", [1], [1, 2], {"x": 1}]
 CONDITIONS = [
     ["n", "$eq", 1],
@@ -429,6 +436,8 @@ async def test_what_the_node_cannot_test_is_returned_and_stops_the_offset(served
     ordered = await select(served, by_field={"field": "n"}, offset=1, limit=1)
     assert (keys_of(ordered), ordered.selected.skipped) == (["c", "a", "b"], 0)
     assert (await select(served, keywords="n", limit=1)).selected.needs_index
+    assert keys_of(await select(served, prefix="a", keywords="n", limit=1)) == ["a"]
+    assert (await select(served, prefix="a", keywords=":", limit=1)).selected.needs_index
 
 
 @on_a_node

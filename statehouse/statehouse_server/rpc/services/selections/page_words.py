@@ -1,13 +1,17 @@
 """The index of the words of one page. SQLite splits and stems them, as in the client's index."""
 
 import sqlite3
+import weakref
 from array import array
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing
+from functools import cache
 from itertools import accumulate, chain, islice
+from string import punctuation
 from sys import getsizeof
+from threading import Lock
 from typing import Any, Final
 
 import msgspec
@@ -32,6 +36,9 @@ _STEMS: Final = (
     "SELECT CAST(term AS BLOB), count(*), group_concat(doc), group_concat(offset)"
     " FROM stems GROUP BY term"
 )
+_QUERY_STEMS: Final = "SELECT doc, CAST(term AS BLOB) FROM stems ORDER BY doc, offset"
+_PUNCTUATION_TO_SPACES: Final = bytes.maketrans(punctuation.encode(), b" " * len(punctuation))
+"""Without punctuation, a page has half as many distinct tokens to search for a substring."""
 _decode_numbers = msgspec.json.Decoder(list[int]).decode
 
 
@@ -78,8 +85,9 @@ class PageWords:
     """Which rows of a page have a word or a substring."""
 
     def __init__(self) -> None:
-        self.lengths: list[int | None] = []
-        """The number of words in each row. None if it has no text."""
+        self.lengths: list[int] = []
+        """The number of words in each row."""
+        self.has_text = bytearray()
         self.unindexed: list[int] = []
         """The rows that are too large, or unreadable."""
         self._rows_by_stem = _Postings()
@@ -92,6 +100,7 @@ class PageWords:
         return _OVERHEAD_BYTES + 40 * len(self.lengths) + sum(each.size_bytes for each in indexes)
 
     def rows_with_substring(self, substring: str) -> list[int]:
+        """The substring must have no ASCII punctuation."""
         return sorted(set().union(*self._rows_by_token.containing(substring.encode())))
 
     def rows_with(self, phrase: Phrase) -> list[int]:
@@ -108,14 +117,16 @@ class PageWords:
 
     def read(self, rows: Sequence[PageRow], text_of: TextOf) -> Iterator[Pause]:
         """Builds the index."""
-        rows_by_token = defaultdict[str, list[int]](list)
-        with _tokenizer() as database:
+        rows_by_token = defaultdict[bytes, list[int]](list)
+        # A new database each time, so that no text outlives its page.
+        with closing(_tokenizer()) as database:
             for index, row in enumerate(rows):
                 text = _text_of(row, text_of)
-                self.lengths.append(None if text is None else 0)
+                self.lengths.append(0)
+                self.has_text.append(text is not None)
                 if isinstance(text, str):
                     database.execute(_INSERT, (index, text := words.normalize(text)))
-                    for token in set(text.split()):
+                    for token in set(text.encode().translate(_PUNCTUATION_TO_SPACES).split()):
                         rows_by_token[token].append(index)
                 elif text is UNREADABLE:
                     self.unindexed.append(index)
@@ -125,7 +136,7 @@ class PageWords:
         tokens = iter(rows_by_token.items())
         while batch := dict(islice(tokens, _TERMS_PER_STEP)):
             indexes = [*chain.from_iterable(batch.values())]
-            self._rows_by_token.add([*map(str.encode, batch)], map(len, batch.values()), indexes)
+            self._rows_by_token.add([*batch], map(len, batch.values()), indexes)
             yield None
 
     def _read_stems(self, stems: sqlite3.Cursor) -> Iterator[Pause]:
@@ -158,26 +169,36 @@ def words_of(page: Page, text_of: TextOf) -> Generator[Pause, None, PageWords]:
     return index
 
 
-def phrases_of(query_words: Iterable[str]) -> list[Phrase]:
-    numbered = list(enumerate(query_words))
-    phrases: list[Phrase] = [[] for _ in numbered]
-    with _tokenizer() as database:
-        database.executemany(_INSERT, numbered)
-        database.commit()
-        query = "SELECT doc, CAST(term AS BLOB) FROM stems ORDER BY doc, offset"
-        for number, stem in database.execute(query):
-            phrases[number].append(stem)
-    return phrases
+class _QueryStemmer:
+    """Keeps one database, since creating it takes longer than many a search."""
+
+    def __init__(self) -> None:
+        self._database = _tokenizer()
+        self._lock = Lock()
+        """A process may run several nodes."""
+        weakref.finalize(self, self._database.close)
+
+    def phrases_of(self, query_words: Sequence[str]) -> list[Phrase]:
+        phrases: list[Phrase] = [[] for _ in query_words]
+        with self._lock:
+            try:
+                self._database.executemany(_INSERT, enumerate(query_words))
+                for number, stem in self._database.execute(_QUERY_STEMS).fetchall():
+                    phrases[number].append(stem)
+            finally:
+                self._database.rollback()
+        return phrases
 
 
-@contextmanager
-def _tokenizer() -> Iterator[sqlite3.Connection]:
-    """A new database each time, so that no text outlives its page."""
-    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
-        database.execute("PRAGMA temp_store = MEMORY")
-        database.execute(words.CREATE_TEXTS)
-        database.execute("CREATE VIRTUAL TABLE stems USING fts5vocab(texts, instance)")
-        yield database
+query_stemmer = cache(_QueryStemmer)
+
+
+def _tokenizer() -> sqlite3.Connection:
+    database = sqlite3.connect(":memory:", check_same_thread=False)
+    database.execute("PRAGMA temp_store = MEMORY")
+    database.execute(words.CREATE_TEXTS)
+    database.execute("CREATE VIRTUAL TABLE stems USING fts5vocab(texts, instance)")
+    return database
 
 
 def _text_of(row: PageRow, text_of: TextOf) -> object:

@@ -95,14 +95,14 @@ class Best:
     def __init__(self, count: int) -> None:
         self._count = count
         self._ranks: list[Any] = []
-        self._worst: Any = None
+        self.worst: Any = None
         """Once there are enough, the highest that is still among them."""
 
     def __len__(self) -> int:
         return min(len(self._ranks), self._count)
 
     def add(self, ranks: list[Any]) -> None:
-        worst = self._worst
+        worst = self.worst
         self._ranks += ranks if worst is None else [rank for rank in ranks if rank < worst]
         if len(self._ranks) >= 2 * self._count:
             self.sorted()
@@ -111,5 +111,5 @@ class Best:
         self._ranks.sort()
         del self._ranks[self._count :]
         if self._ranks and len(self._ranks) == self._count:
-            self._worst = self._ranks[-1]
+            self.worst = self._ranks[-1]
         return self._ranks
