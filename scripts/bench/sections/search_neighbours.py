@@ -103,5 +103,5 @@ def measure(run: Run) -> Iterator[Row]:
     samples = run.paired(samplers, at_full_load=True)
     title = f"Beside {SEARCHERS} first searches of {count:,} chunks"
     yield Row(f"{title}: a commit, p50", "ms", samples["p50"])
-    yield Row(f"{title}: a commit, p99", "ms", samples["p99"], Target(2, ALONE))
+    yield Row(f"{title}: a commit, p99", "ms", samples["p99"], Target(1.5, ALONE))
     yield Row.single(f"{title}: elections", "", sum(samples["elections"][STATEHOUSE]), Target(0))

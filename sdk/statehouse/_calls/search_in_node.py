@@ -79,7 +79,7 @@ async def by_keywords(session: Session, target: Target, query: str, at: At | Non
         if limit >= _CANDIDATES_MIN:
             return None
         request.selection.limit = _CANDIDATES_MIN
-        request.at.commit_ts = response.served_at
+        selection.continue_at(request, response.served_at)
 
 
 def _keyword_hits(

@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._session.session import Session
@@ -84,6 +85,12 @@ async def select(session: Session, request: state.ScanRequest) -> state.ScanResp
             " before their clients"
         )
     return response
+
+
+def continue_at(request: state.ScanRequest, served_at: int) -> None:
+    """Make a request read the commit of its first reply, which another node may not have yet."""
+    request.at.commit_ts = served_at
+    request.consistency = common.CONSISTENCY_LINEARIZABLE
 
 
 def name_of(request: state.ScanRequest, record: state.Record) -> Name:
@@ -169,7 +176,7 @@ class _Pages:
             matches = self._in_field_order(matches, response.selected)
         self.has_more = response.selected.HasField("next")
         selection.after.CopyFrom(response.selected.next)
-        self._request.at.commit_ts = response.served_at
+        continue_at(self._request, response.served_at)
         return response.selected.skipped, matches
 
     async def matches_in(self, response: state.ScanResponse) -> list[Row]:
