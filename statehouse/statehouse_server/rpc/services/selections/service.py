@@ -274,7 +274,8 @@ class Selections:
             reply, pacer = _Reply(self._reads, view, request, caller), self._reads.pacer
             verification = self._reads.verification_steps(view, request, reply.queries)
             collector = _OneMessage(reply, chain(verification, reply.rows()), pacer.now_s)
-            is_unfinished = await pacer.run_short(collector.run_turn)
+            # Several that began at once would delay other calls by a turn each.
+            is_unfinished = self._short_count > 1 or await pacer.run_short(collector.run_turn)
             read = pacer.start(throttle_after_s=_THROTTLE_AFTER_S)
             while is_unfinished and await read.resume():
                 try:
