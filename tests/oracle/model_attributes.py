@@ -12,10 +12,10 @@ FRAMEWORK_STATE = [["status", "waiting"], ["status", "failed"], ["unordered", "t
 
 
 def _identity(pairs):
-    """The framework and the users, if these are the attributes of a thread."""
+    """The framework and the users."""
     names = ["framework", "user_attribute", "user_id", "langfuse_user_id"]
     names += [value for name, value in pairs if name == "user_attribute"]
-    return [pair for pair in pairs if pair[0] in names] if "framework" in dict(pairs) else []
+    return [pair for pair in pairs if pair[0] in names]
 
 
 def updated(operation, old_value, time_us):
@@ -26,7 +26,8 @@ def updated(operation, old_value, time_us):
     update = json.loads(operation.value)
     old, old_key = json.loads(old_value) if old_value else ([], 0)
     if update["replace"]:
-        survivors = [] if "framework" in update["remove"] else _identity(old)
+        stays_thread = "framework" in dict(old) and "framework" not in update["remove"]
+        survivors = _identity(old) if stays_thread else []
         if survivors and "framework" not in dict(update["set"]):
             survivors += [pair for pair in old if pair in FRAMEWORK_STATE]
         old, old_key = survivors, 0

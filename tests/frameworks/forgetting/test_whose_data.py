@@ -399,6 +399,21 @@ def test_memory_files_without_a_user_are_counted(client, file):
     assert client.list_keys("anyones")
 
 
+def test_more_users_than_fit_in_the_attributes_share_one_memory(client):
+    users = [f"u{number}" for number in range(40)]
+    for user in users:
+        tool = StatehouseMemoryTool(client, "team", metadata={"user_id": user, "plan": "pro"})
+        tool.call({"command": "create", "path": f"/memories/{user}.md", "file_text": user})
+    assert len(client.list_keys("team")) == len(users)
+    (gone, *_) = set(users) - set(client.get_attributes("team")["user_id"])
+    for user in (users[0], gone, users[-1]):
+        with pytest.raises(ForgetIncompleteError) as failure:
+            forget(client, metadata={"user_id": user}, reason="request")
+        assert [item.name for item in failure.value.report.shared] == ["team"]
+    forget(client, metadata={"user_id": "stranger"}, reason="request")
+    assert len(client.list_keys("team")) == len(users)
+
+
 # -- The whole customer ----------------------------------------------------------------------------
 
 

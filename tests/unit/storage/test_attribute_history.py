@@ -66,6 +66,16 @@ def test_retention_keeps_a_user_under_the_name_that_the_thread_declares(history)
     assert found(history, ("plan", "a")) == {}
 
 
+def test_an_overflowing_agent_that_is_no_thread_keeps_every_user_in_its_history(history):
+    history.commit(system_operation(Rule(versions=1)))
+    users = [("user_id", f"u{number}") for number in range(limits.ATTRIBUTES_MAX + 8)]
+    for user in users:
+        update = AttributesUpdate(add=(("user_attribute", "user_id"), user))
+        history.commit(system_operation(update, agent="memory"))
+    history.trim()
+    assert [user for user in users if "memory" not in found(history, user)] == []
+
+
 @pytest.mark.parametrize("keeper", ["rule", "fork", "cursor"])
 def test_removed_thread_keeps_its_user_as_long_as_any_value(history, keeper):
     history.commit(system_operation(Rule(versions=1)))
