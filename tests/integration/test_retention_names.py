@@ -3,13 +3,14 @@
 The last hour is always kept, so the node's preview shows what a rule trims.
 """
 
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 from statehouse.cli.main import run
 from statehouse.models import RetentionRule
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError, Statehouse, check_events
 from tests.helpers.blocking_adapter import BlockingAdapter
 
 SCOPES = [{"agents": "ticket-7"}, {"keys": "status"}]
@@ -87,3 +88,15 @@ def test_the_list_shows_which_rules_match_whole_names(client, cluster, capsys):
     assert ctl("retention list") == 0
     rows = [line.split()[:2] for line in capsys.readouterr().out.splitlines()[1:]]
     assert rows == [["chat*", "*"], ["ticket-7", "notes/*"]]
+
+
+@pytest.mark.parametrize("partial_names", [False, True])
+def test_the_proof_of_a_rule_covers_how_it_matches_names(client, partial_names):
+    at = client.retention.set(agents="ticket-7", versions=1, partial_names=partial_names)
+    (event,) = client.replay(start_ts=at, end_ts=at, everything=True, with_proof=True)
+    assert check_events([event]).ok
+
+    (operation,) = event.operations
+    other_rule = replace(operation.system_change, whole_names=partial_names)
+    forged = replace(event, operations=(replace(operation, system_change=other_rule),))
+    assert not check_events([forged]).ok

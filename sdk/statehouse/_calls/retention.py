@@ -97,7 +97,8 @@ async def preview_rule(
     if request.rule.whole_names and not response.whole_names:
         raise errors.UpgradeNeededError(
             "the node's release cannot limit a retention rule to whole names; no rule was set."
-            " Upgrade the cluster, or end the prefix with a separator such as /"
+            " Upgrade the cluster, or pass partial_names=True (--partial-names) to trim longer"
+            " names too"
         )
     if refuses_cut_names and response.cut_name:
         scope = rule_crossings.describe_scope(rule_of(request.rule))

@@ -2,6 +2,7 @@
 
 import shutil
 import socket
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -9,7 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import RealFiles
@@ -23,7 +24,9 @@ from statehouse_cluster.raft.configuration import (
     encode_change,
 )
 from statehouse_cluster.raft.log import MEMBERSHIP
+from statehouse_server.core.access import Token, User
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
+from statehouse_server.core.system_records import Rule
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.errors import RecoveryError
@@ -34,7 +37,7 @@ from statehouse_server.recovery.force_new_cluster import (
 )
 
 from tests.helpers.corruption import corrupt_largest_table
-from tests.oracle.writing import START_US, Writer, write
+from tests.oracle.writing import START_US, Writer, system_operation, write
 
 UNREACHABLE = "127.0.0.1:1"
 NODE_OPTIONS = {
@@ -49,7 +52,7 @@ def open_files(directory):
     return NodeFiles(directory, "n2", now_us=lambda: START_US)
 
 
-def make_member(directory, removed="n1"):
+def make_member(directory, removed="n1", operations=()):
     """n2 of three: it has applied one commit, and its log holds two more and a removal."""
     files = open_files(directory)
     identity = files.directory.identify("n2")
@@ -62,9 +65,8 @@ def make_member(directory, removed="n1"):
     journal = Journal(files.directory.journal, RealFiles(), report=print)
     recovery.bootstrap(journal, files.store, Configuration(members, level=FEATURE_LEVEL))
     writer = Writer()
-    commits = [
-        files.store.build_payload([writer.submit(write(f"k{number}"))]) for number in range(3)
-    ]
+    operations = operations or [write(f"k{number}") for number in range(3)]
+    commits = [files.store.build_payload([writer.submit(operation)]) for operation in operations]
     removed_member = next(member for member in members if member.name == removed)
     payloads = [APPLICATION + commit for commit in commits]
     payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, removed_member))
@@ -128,6 +130,30 @@ def test_erasures_that_the_survivor_missed_are_repeated(tmp_path):
         make_cluster(
             source, tmp_path / "gap", erasure_log=[replace(export, after=4)], **NODE_OPTIONS
         )
+
+
+def test_revocations_and_protective_rules_that_the_survivor_missed_are_repeated(tmp_path):
+    root, ada = User("root", ("admin",)), User("ada", ("writer",), (Token("t1", "1" * 64),))
+    kept, trimming = Rule("legal/"), Rule("chat/", versions=1)
+    # It has the first three, two of them only in its log.
+    records = [root, ada, User("bob", ("reader",))]
+    records += [User("ada", ("writer",)), User("bob", deleted=True), kept, trimming]
+    operations = [system_operation(record) for record in records]
+    changes = tuple(
+        PolicyChange(at, 0, op.namespace * isinstance(record, Rule), op.key, op.value.decode())
+        for at, (record, op) in enumerate(zip(records, operations, strict=True), 1)
+    )
+    export = ErasureExport("old", "old", 0, 0, 7, datetime.now(UTC), (), policy_changes=changes)
+    source = make_member(tmp_path / "n2", operations=operations[:3])
+
+    cluster = make_cluster(source, tmp_path / "new", erasure_log=[export], **NODE_OPTIONS)
+    assert cluster.policy.is_complete
+    assert cluster.policy.trimming_rules == [("default", trimming)]
+    with closing(open_files(tmp_path / "new")) as files, files.store.view() as view:
+        assert set(files.store.access().records.values()) == {root, User("ada", ("writer",))}
+        assert list(view.rules("default")) == [kept]
+        with closing(Journal(files.directory.journal, RealFiles(), report=print)) as journal:
+            recovery.check_applied(journal, files.store.position(), files.store.digest())
 
 
 def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):

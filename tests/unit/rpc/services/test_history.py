@@ -5,9 +5,10 @@ import grpc
 import pytest
 from statehouse_proto.services import HISTORY_SERVICE, methods
 from statehouse_server.core import limits
+from statehouse_server.core.feature_levels import WHOLE_NAMES_LEVEL
 from statehouse_server.rpc.backpressure import streaming
 
-from tests.helpers.served_node import cursor, fork, label, run, serving
+from tests.helpers.served_node import CallError, cursor, fork, label, rule, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
@@ -584,5 +585,27 @@ def test_small_client_clock_skew_is_tolerated(tmp_path):
             assert time.time_ns() // 1000 > time_us
             error = await node.expect_error("history", "Resolve", at={"time_us": time_us + 10**9})
             assert error.reason == "REASON_FUTURE_POINT"
+
+    run(scenario)
+
+
+def test_a_rule_for_whole_names_waits_for_its_feature_level(tmp_path):
+    """An older member would read it as a plain prefix, and trim what the others keep."""
+    limit = {"versions": 1, "whole_names": True}
+
+    async def scenario():
+        async with serving(tmp_path) as node:
+            node.consensus.set_status(level=WHOLE_NAMES_LEVEL - 1)
+            with pytest.raises(CallError, match="needs feature level 8"):
+                await node.commit(rule("zone-7", **limit))
+            with pytest.raises(CallError, match="needs feature level 8"):
+                await query(node, "PreviewRule", namespace="ns", rule=limit, names_only=True)
+            assert not (await query(node, "ListRules", namespace="ns")).rules
+            await node.commit(rule("zone-7", versions=1))
+
+            node.consensus.set_status(level=WHOLE_NAMES_LEVEL)
+            await node.commit(rule("zone-7", **limit))
+            (stored,) = (await query(node, "ListRules", namespace="ns")).rules
+            assert stored.whole_names
 
     run(scenario)
