@@ -67,6 +67,13 @@ def test_a_removed_agent_is_there_before_its_removal(client):
     assert client.as_of(before.commit_ts).count("claim/", key="claim") == 4
 
 
+def test_a_fork_is_not_there_before_it_was_made(client):
+    before = client.head().commit_ts
+    client.fork("claim/1", "claim/7")
+    assert claims(client) == [0, 1, 2, 3, 7]
+    assert claims(client, at=before) == [0, 1, 2, 3]
+
+
 def test_all_pages_are_one_snapshot_and_an_erasure_hides_no_other_record(client):
     *_, last = client.query("claim/", key="claim", order_by="amount", limit=2)
     client.put("claim/2", "claim", Claim(0))

@@ -307,3 +307,12 @@ def test_a_limited_user_searches_all_that_they_may_read(secure_cluster):
             assert item.namespace == ("own", "notes")
         assert StatehouseStore(user).list_namespaces() == [("own", "notes")]
         assert len(admin.auth.audit_log()) == logged
+
+
+def test_namespaces_whose_shortened_keys_begin_alike_are_told_apart(client):
+    store, (own, other) = StatehouseStore(client), [("docs", "x" * 1100 + end) for end in "ab"]
+    store.batch([PutOp(own, str(n), {"file": "tea"}) for n in range(3)])
+    store.batch([PutOp(other, str(n), {"file": "tea"}) for n in range(100)])
+    for query in (None, "tea"):
+        page = store.search(own, query=query, filter={"file": "tea"}, offset=1)
+        assert [item.namespace for item in page] == [own] * 2

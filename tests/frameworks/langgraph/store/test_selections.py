@@ -40,9 +40,9 @@ def random_put(rng, **options):
     return PutOp(namespace, f"k{rng.randrange(40)}", value, **options)
 
 
-def scan(client, at):
+def scan(client, at, agents=AGENTS):
     """Return the agent and the record of each item, by agent and key."""
-    records = [(agent, client.scan_prefix(agent, "", at=at)) for agent in AGENTS]
+    records = [(agent, client.scan_prefix(agent, "", at=at)) for agent in agents]
     return [(agent, record) for agent, rows in records for record in rows]
 
 
@@ -81,7 +81,7 @@ def compare_query(rng, client, at, rows):
 
 def compare_store(rng, past, rows):
     store, (filter, is_match) = StatehouseStore(past), rng.choice(FILTERS)
-    prefix = rng.choice([(), (), ("a",), ("a", "x"), ("copy",)])
+    prefix = rng.choice([(), (), ("a",), ("a", "x"), namespace_of(*rows[-1])[:1]])
     offset, limit = rng.choice([0, 0, 3, 25]), rng.choice([1, 10, 100])
     newest = sorted(rows, key=lambda row: row[1].committed_at, reverse=True)
     expected = [
@@ -104,8 +104,8 @@ def compare_keywords(rng, past):
     assert past.search(agent_id, query) == with_index
 
 
-def compare(rng, reader, at):
-    rows, past = scan(reader, at), reader.as_of(at)
+def compare(rng, reader, at, agents=AGENTS):
+    rows, past = scan(reader, at, agents), reader.as_of(at)
     compare_query(rng, reader, None, None)
     compare_query(rng, reader, at, rows)
     compare_store(rng, past, rows)
@@ -131,7 +131,7 @@ def writing(client, seed):
         writer.result()
 
 
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.parametrize("seed", [3, 4, 5])
 def test_selections_equal_scans(seed, monkeypatch):
     rng, attempts = Random(seed), record_read_attempts(monkeypatch)
     with (
@@ -147,7 +147,10 @@ def test_selections_equal_scans(seed, monkeypatch):
             store.batch([random_put(rng) for _ in range(50)])
         first = client.head().commit_ts
         assert sum(len(row.value["padding"]) for _, row in scan(client, first)) > POOL_MIB * 2**20
-        points = [first]
+        client.fork("store/c", "store/copy")
+        # A scan of the fork would show its parent's history, but it was not yet among the agents.
+        compare(rng, reader, first, AGENTS[:-1])
+        points = [client.head().commit_ts]
 
         def expire():
             store.batch([random_put(rng, ttl=1 / 60)._replace(namespace=("c", "brief"))])
@@ -155,7 +158,6 @@ def test_selections_equal_scans(seed, monkeypatch):
             eventually(lambda: not client.list_keys("store/c", prefix="brief/"))
 
         changes = [
-            lambda: client.fork("store/c", "store/copy"),
             lambda: client.put("store/copy", "x/:own", random_put(rng).value),
             expire,
             lambda: client.erase("store/c", prefix="z/", forks=True, timeout=0),

@@ -1,6 +1,6 @@
 """Runs the reads of a batch of store operations."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from langgraph.store.base import GetOp, PutOp, SearchOp
@@ -34,22 +34,26 @@ async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[S
 
 
 def keys_of(namespace: Namespace) -> Keys:
-    """Return where the items in or below a namespace are. Other items may be there too."""
+    """Return where the items in or below a namespace are."""
     return Keys(
         agent_of(namespace), key_prefix(namespace), is_agent_prefix=not namespace, only_items=True
     )
 
 
+def namespace_test(namespace: Namespace) -> Callable[[str, StateResult], bool] | None:
+    """Return a test of whether an item of `keys_of` is in or below a namespace, or None if all are.
+
+    Only where names are shortened may items of other namespaces have the same prefix.
+    """
+    if has_own_prefix(namespace) and not is_shortened(agent_of(namespace)):
+        return None
+    return lambda agent_id, row: StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
+
+
 async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     """Return a page of the items that a search selects, most recently updated first."""
     namespace = tuple(op.namespace_prefix)
-
-    def is_in_namespace(agent_id: str, row: StateResult) -> bool:
-        return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
-
-    # Where names are shortened, items of other namespaces may have the same prefix.
-    is_exact = has_own_prefix(namespace) and not is_shortened(agent_of(namespace))
-    filter = Filter(conditions_of(op.filter), _value_of, None if is_exact else is_in_namespace)
+    filter = Filter(conditions_of(op.filter), _value_of, namespace_test(namespace))
     rows = await newest_rows(client, keys_of(namespace), filter, op.offset, op.limit)
     return [StoredItem(row.agent_id, row.record) for row in rows]
 

@@ -1,5 +1,6 @@
 """Ranks the store's items by a query."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -47,7 +48,7 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
 async def _ranked_in_all_agents(
     client: AsyncStatehouse, op: SearchOp, count: int, options: dict[str, Any]
 ) -> list[Match]:
-    where = _where(op, AGENTS)
+    where = _where(op, AGENTS, None)
     hits = await search_agents(client, AGENTS, op.query or "", limit=count, where=where, **options)
     if hits is not None:
         return [Match(StoredItem(agent_id, hit.record), hit.score) for agent_id, hit in hits]
@@ -61,34 +62,36 @@ async def _ranked_in_agent(
     client: AsyncStatehouse, op: SearchOp, agent_id: str, count: int, options: dict[str, Any]
 ) -> list[Match]:
     """Return at least the best `count` items of one agent, if it has that many."""
-    find = partial(
-        client.search, prefix=key_prefix(op.namespace_prefix), where=_where(op, agent_id)
-    )
+    namespace = tuple(op.namespace_prefix)
+    is_in_namespace = reader.namespace_test(namespace)
+    where = _where(op, agent_id, is_in_namespace)
+    find = partial(client.search, prefix=key_prefix(namespace), where=where)
     limit = count
     while True:
         hits = await find(agent_id, op.query or "", limit=limit, **options)
         matches = [
             Match(StoredItem(agent_id, hit.record), hit.score)
             for hit in hits
-            if _is_in_namespace(op, agent_id, hit.record)
+            if is_in_namespace is None or is_in_namespace(agent_id, hit.record)
         ]
         if len(matches) >= count or len(hits) < limit:
             return matches
         limit *= 2
 
 
-def _where(op: SearchOp, agent_id: str) -> hints.Where:
+def _where(
+    op: SearchOp, agent_id: str, is_in_namespace: Callable[[str, StateResult], bool] | None
+) -> hints.Where:
     conditions = conditions_of(op.filter)
     is_match = compile_conditions(conditions)
 
     def may_match(row: StateResult) -> bool:
         # The index has no attachments, so shortened names are known only once a hit is read.
-        is_candidate = has_names_in_record(agent_id, row.key) or _is_in_namespace(op, agent_id, row)
+        is_candidate = (
+            is_in_namespace is None
+            or has_names_in_record(agent_id, row.key)
+            or is_in_namespace(agent_id, row)
+        )
         return is_candidate and is_match(StoredItem(agent_id, row).value)
 
     return hints.Where(may_match, conditions)
-
-
-def _is_in_namespace(op: SearchOp, agent_id: str, row: StateResult) -> bool:
-    namespace = tuple(op.namespace_prefix)
-    return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
