@@ -31,7 +31,7 @@ from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import history, interruptions, leases, reads, replay
 from statehouse._calls.scope import Scope
 from statehouse._session.drivers import AsyncSession
-from statehouse._shared import markers
+from statehouse._shared import markers, name_boundary
 from statehouse._values import callbacks, codec, converter, effect_values, http_errors
 from statehouse._wire import commits, requests
 from statehouse.errors import (
@@ -109,7 +109,8 @@ class AsyncEffects(AsyncGroup):
             The effects by agent and record key, to be passed to `effects.resolve`.
 
         Raises:
-            InvalidRequestError: `agent_id` is only a prefix of agents, or comes with `prefix`.
+            InvalidRequestError: `agent_id` is only a prefix of agents, as `claim` is of `claim/7`,
+                or comes with `prefix`.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         self._scope.check_unpinned()
@@ -155,20 +156,25 @@ class AsyncEffects(AsyncGroup):
     async def _refuse_prefix(self, agent_id: str) -> None:
         """Refuse an id such as `claim/`, for which an empty list would look like good news."""
 
-        async def first_agents(*, removed: bool) -> list[str]:
-            page = requests.page(agent_id, 1, "", False)
+        async def first_agents(prefix: str, *, removed: bool = False) -> list[str]:
+            page = requests.page(prefix, 1, "", False)
             request = ListAgentsRequest(
-                namespace=self._scope.namespace, prefix=agent_id, page=page, removed=removed
+                namespace=self._scope.namespace, prefix=prefix, page=page, removed=removed
             )
             return await self._session.run(reads.items, request, "agents")
 
+        # `task-1` is no prefix of `task-10`, but an agent that may not exist yet.
+        endings = name_boundary.SEPARATORS if name_boundary.may_cut(agent_id) else ("",)
         with suppress(PermissionDeniedError):  # The caller may read only this one agent.
-            found = await first_agents(removed=False)
-            if found and found != [agent_id] and await first_agents(removed=True) != [agent_id]:
-                raise InvalidRequestError(
-                    f"there is no agent {agent_id!r}, but there is {found[0]!r}; for all agents"
-                    f" that begin so, pass prefix={agent_id!r} (in statehousectl, --prefix)"
-                )
+            if await first_agents(agent_id) in ([], [agent_id]):
+                return
+            for prefix in (agent_id + ending for ending in endings):
+                found = await first_agents(prefix)
+                if found and await first_agents(agent_id, removed=True) != [agent_id]:
+                    raise InvalidRequestError(
+                        f"there is no agent {agent_id!r}, but there is {found[0]!r}; for all agents"
+                        f" that begin so, pass prefix={prefix!r} (in statehousectl, --prefix)"
+                    )
 
     async def resolve(
         self,

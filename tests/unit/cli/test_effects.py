@@ -45,14 +45,15 @@ def test_a_prefix_lists_what_its_agents_list(ctl, client):
 
 
 def test_an_id_that_is_only_a_prefix_is_refused(ctl, client):
-    for agent_id in "claim/1", "claim/2", "claim/10", "claim/20":
+    for agent_id in "claim/1", "claim/2", "claim/10", "claim/20", "claim/30", "claim/2/a", "claims":
         client.put(agent_id, "status", "new")
     client.remove_agent("claim/2")
-    with pytest.raises(InvalidRequestError, match="prefix='claim/'"):
-        client.effects.list_unknown("claim/")
+    for prefix in "claim/", "claim":
+        with pytest.raises(InvalidRequestError, match="prefix='claim/'"):
+            client.effects.list_unknown(prefix)
     with pytest.raises(InvalidRequestError, match="not both"):
         client.effects.list_unknown("claim/1", prefix="claim/")
-    for agent_id in "claim/1", "claim/2", "claim/3":
+    for agent_id in "claim/1", "claim/2", "claim/3", "cla":
         assert client.effects.list_unknown(agent_id) == []
     assert ctl("effects", "list", "claim/1").out == "No effect has an unknown outcome.\n"
     assert "--prefix" in ctl("effects", "list", "claim/").err
