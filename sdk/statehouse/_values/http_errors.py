@@ -13,10 +13,16 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import takewhile
 from operator import eq
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse._values.http_requests import is_http_error, read_texts, safe_details, urls_of
+from statehouse._values.http_requests import (
+    is_http_error,
+    read_texts,
+    safe_details,
+    urls_of,
+    variables_of,
+)
 
 _QUOTE_START_CHARS: Final = 24
 """So much of a message makes a quote, because an application may have shortened it."""
@@ -157,20 +163,26 @@ def _summary(error: BaseException) -> str:
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and all that led to it. `from None` hides a cause, but not its quoted text."""
+    """Yield an error and all that led to it. `from None` hides a cause, but not its quoted text.
+
+    After a retry loop, or `gather` with `return_exceptions`, only a variable holds the cause.
+    """
     seen: set[int] = set()
-    pending: list[object] = [error]
+    pending: list[Any] = [error]
     while pending:
         current = pending.pop()
-        if not isinstance(current, BaseException) or id(current) in seen:
+        if id(current) in seen:
             continue
         seen.add(id(current))
-        yield current
-        pending += current.__cause__, current.__context__
-        for argument in current.args:
-            pending += argument if isinstance(argument, list | tuple) else [argument]
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
+        # By its type, because `isinstance` would make a lazy proxy load its object.
+        if issubclass(type(current), BaseException):
+            yield current
+            pending += *variables_of(current), current.__cause__, current.__context__, *current.args
+            if isinstance(current, BaseExceptionGroup):
+                pending += current.exceptions
+        elif type(current) in (list, tuple, dict):
+            items = current.values() if isinstance(current, dict) else current
+            pending += [item for item in list(items) if issubclass(type(item), BaseException)]
 
 
 def _messages_of(error: BaseException) -> list[str]:

@@ -8,6 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from operator import attrgetter
 from types import FrameType, SimpleNamespace
 from typing import Any, Final
@@ -70,7 +71,7 @@ def safe_details(error: BaseException) -> str:
 
 def urls_of(error: BaseException) -> Iterator[str]:
     """Yield the failed request's URL, as it was sent and as the application passed it."""
-    urls = read_texts(_sources(error), _URL_READERS)
+    urls = read_texts(chain(_sources(error), _redirects(error)), _URL_READERS)
     return (url for url in urls if "/" in url or "?" in url)
 
 
@@ -91,6 +92,18 @@ def _sources(error: BaseException) -> Iterator[Any]:
     for frame in _frames(error):
         if _is_library(_module_of(frame)):
             yield SimpleNamespace(**frame.f_locals)
+
+
+def _redirects(error: Any) -> Iterator[Any]:
+    """Yield the responses that redirected the request. The first has the application's URL."""
+    with suppress(Exception):
+        yield from getattr(error, "response", error).history
+
+
+def variables_of(error: BaseException) -> list[Any]:
+    """Return the local variables of the function that raised an error."""
+    frames = _frames(error)
+    return list(frames[-1].f_locals.values()) if frames else []
 
 
 def _frames(error: BaseException) -> list[FrameType]:

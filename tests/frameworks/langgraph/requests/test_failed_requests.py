@@ -32,9 +32,9 @@ class Service(BaseHTTPRequestHandler):
         if self.path.startswith("/garbage"):
             self.wfile.write(f"{KEY}\r\n\r\n".encode())
             return
-        status = {"/moved": 307, "/bytes": 200}.get(self.path[:6], 503)
+        status = {"/moved": 307, "/older": 307, "/bytes": 200}.get(self.path[:6], 503)
         self.send_response(status, KEY)
-        self.send_header("Location", f"/moved/{KEY}")
+        self.send_header("Location", "/send" if "older" in self.path else f"/moved/{KEY}")
         self.end_headers()
         self.wfile.write(KEY.encode() + b"\xff")
 
@@ -157,6 +157,26 @@ def test_the_summary_has_the_method_the_host_and_the_status(origins, send):
 def test_an_earlier_try_with_another_query_has_no_key(origins):
     first, last = (error_of(with_httpx, f"{origins.open}/send?n={n}&k={KEY}", "") for n in (1, 2))
     assert not has_key(safe_repr(caused(RuntimeError(f"{first}, {last}"), last)))
+
+
+@pytest.mark.parametrize("send", [with_requests, with_aiohttp])
+def test_the_url_from_before_a_redirect_has_no_key(origins, send):
+    url = f"{origins.open}/older/{KEY}"
+    text = safe_str(caused(RuntimeError(f"{url} failed"), error_of(send, url, "")))
+    assert text.endswith(f"POST {origins.open}, status 503> failed")
+    assert not has_key(text)
+
+
+@pytest.mark.parametrize("keep", [lambda e: e, lambda e: ["sent", e], lambda e: {"sms": e}])
+def test_a_cause_that_only_a_variable_holds_has_no_key(origins, keep):
+    def give_up():
+        outcome = keep(error_of(with_httpx, f"{origins.open}/{KEY}", ""))
+        raise RuntimeError(f"gave up: {outcome} {ADVICE}")
+
+    error = error_of(give_up)
+    assert "status 503>" in safe_str(error)
+    assert safe_str(error).endswith(ADVICE)
+    assert not has_key(safe_str(error) + safe_repr(error))
 
 
 def test_an_error_of_the_applications_callback_keeps_its_message():
