@@ -4,7 +4,7 @@ import pytest
 from statehouse._session.session import Session
 from statehouse.integrations.chat import Chat
 
-from statehouse import Get
+from statehouse import ConflictError, Get
 
 READS = {
     "get": lambda tx: tx.get("shop", "order"),
@@ -73,3 +73,26 @@ def test_a_search_shows_a_key_that_was_created_after_its_deletion(statehouse):
         tx.create("ada", "drink", "skipped")
         assert [hit.value for hit in tx.search("ada", "tea")] == ["coffee"]
     assert statehouse.get("ada", "drink") == "coffee"
+
+
+def test_a_search_shows_the_counts_that_the_commit_will_store(statehouse, block):
+    for key in "stored", "put", "deleted":
+        statehouse.put("stock", key, 5)
+    with block:
+        block.put("stock", "put", 20)
+        block.delete("stock", "deleted")
+        for key in "stored", "put", "deleted", "stored":
+            block.increment("stock", key, 2)
+        found = {hit.key: hit.value for hit in block.search("stock", "5")}
+    assert found == {record.key: record.value for record in statehouse.scan_prefix("stock", "")}
+
+
+def test_a_sum_that_is_written_back_loses_no_other_increment(statehouse, block):
+    statehouse.put("stock", "tea", 5)
+    block.increment("stock", "tea")
+    (hit,) = block.search("stock", "5")
+    statehouse.increment("stock", "tea", 10)
+    block.put("stock", "tea", hit.value)
+    with pytest.raises(ConflictError):
+        block.commit()
+    assert statehouse.get("stock", "tea") == 15

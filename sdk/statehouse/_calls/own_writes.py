@@ -1,6 +1,7 @@
 """Shows a transaction or a chat step the writes that it has buffered."""
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from statehouse._calls.outside_reads import Agent, names_in
@@ -10,13 +11,33 @@ from statehouse.errors import InvalidRequestError
 from statehouse.models.search import SearchHit
 from statehouse.models.state import StateResult
 
-Written = Mapping[bytes, codec.Encoded | None]
-"""The last buffered value of each key, by its `commits.key_address`. None is a delete."""
+
+@dataclass(slots=True)
+class Incremented:
+    """A sum that is added to an earlier write of the block, or with UNKNOWN to the stored value."""
+
+    base: codec.Encoded | None
+    amount: int
 
 
-def record_of(key: str, value: codec.Encoded | None) -> StateResult:
+OwnWrite = codec.Encoded | Incremented | None
+"""What a block has buffered for a key. None is a delete."""
+
+Written = Mapping[bytes, OwnWrite]
+"""By `commits.key_address`."""
+
+
+def incremented(written: Written, address: bytes, amount: int) -> Incremented:
+    """Return what is buffered for a key after one more increment."""
+    earlier = written.get(address, codec.UNKNOWN)
+    if isinstance(earlier, Incremented):
+        return Incremented(earlier.base, earlier.amount + amount)
+    return Incremented(earlier, amount)
+
+
+def record_of(key: str, value: OwnWrite) -> StateResult:
     """Return a key as it will be after the commit, without a version."""
-    if value == codec.UNKNOWN:
+    if isinstance(value, Incremented) or value == codec.UNKNOWN:
         raise InvalidRequestError(
             f"the value of key {key!r} after increment() or create() is only known at commit"
             " time; read it before that call or after the commit"
@@ -26,9 +47,17 @@ def record_of(key: str, value: codec.Encoded | None) -> StateResult:
     return StateResult(value.decoded(), 0, 0, True, key, attachment=value.attachment)
 
 
-def under(
-    written: Written, agent: Agent, prefix: str
-) -> Iterator[tuple[str, codec.Encoded | None]]:
+def _after(stored: StateResult, write: OwnWrite) -> StateResult:
+    """Return a record after a write. A sum keeps the version of the value that it adds to."""
+    if not isinstance(write, Incremented):
+        return stored if write == codec.UNKNOWN else record_of(stored.key, write)
+    base = _after(stored, write.base)
+    count = base.value if base.exists else 0
+    # Any other value fails the commit.
+    return replace(base, value=count + write.amount, exists=True) if type(count) is int else base
+
+
+def under(written: Written, agent: Agent, prefix: str) -> Iterator[tuple[str, OwnWrite]]:
     """Yield each written key of an agent that has the prefix, and its value."""
     for address, value in list(written.items()):  # Another thread may write to a step.
         names = names_in(address)
@@ -54,13 +83,13 @@ class SearchOverlay:
         """How many hits to ask for, given that some may be omitted."""
 
     def apply(self, stored_hits: list[SearchHit]) -> list[SearchHit]:
-        """Omit the deleted hits, and give the replaced ones their new value and version 0."""
+        """Omit the deleted hits, and give the written ones their new value."""
         hits = []
         for hit in stored_hits:
             value = self._written.get(commits.key_address(*self._agent, hit.key), codec.UNKNOWN)
             if value == codec.UNKNOWN:
                 hits.append(hit)
-            elif (record := record_of(hit.key, value)).exists and self._selects(record):
+            elif (record := _after(hit.record, value)).exists and self._selects(record):
                 hits.append(SearchHit(record, hit.score))
         return hits[: self._limit]
 

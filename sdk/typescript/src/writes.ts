@@ -93,14 +93,21 @@ export class WriteBuffer {
   /** Return a search's page from the `stored` one: without deleted hits, and with new values. */
   hits<T>(agentId: string, found: SearchHit<T>[], stored: SearchRange, range: SearchRange = {}) {
     const current = found.flatMap((hit) => {
-      const operation = this.#operations.get(addressOf(agentId, hit.key))?.[0];
-      if (!operation || operation.op === "increment") return [hit];
-      const own = { ...uncommitted<T>(operation), score: hit.score };
+      const operations = this.#operations.get(addressOf(agentId, hit.key)) ?? [];
+      const own = { ...operations.reduce(applied<T>, hit), score: hit.score };
       return own.exists ? [own as SearchHit<T>] : [];
     });
     const start = (range.offset ?? 0) - (stored.offset ?? 0);
     return current.slice(start, start + (range.limit ?? SEARCH_LIMIT));
   }
+}
+
+/** Return a record after an operation. A sum keeps the receipt of the value that it adds to. */
+function applied<T>(record: StateRecord<T>, operation: Operation): StateRecord<T> {
+  if (operation.op !== "increment") return uncommitted(operation);
+  const count = record.exists ? record.value : 0;
+  if (typeof count !== "number") return record; // The commit fails.
+  return { ...record, exists: true, value: (count + (operation.amount ?? 1)) as T };
 }
 
 function uncommitted<T>(operation: Operation): StateRecord<T> {

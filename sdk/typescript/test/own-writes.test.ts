@@ -87,3 +87,16 @@ test.each(["transaction", "step"])("a %s's search shows its deletes and puts", a
   }
   await (kind === "step" ? run(new Chat("ben", client).step()) : client.transact(run));
 });
+
+test("a search shows the counts that the commit will store", async () => {
+  const client = connect();
+  for (const key of ["stored", "put", "deleted"]) await client.put("stock", key, 5);
+  await client.transact(async (tx) => {
+    tx.put("stock", "put", 20);
+    tx.delete("stock", "deleted");
+    for (const key of ["stored", "put", "deleted", "stored"]) tx.increment("stock", key, 2);
+    const hits = await tx.search("stock", "5");
+    const found = Object.fromEntries(hits.map(({ key, value }) => [key, value]));
+    expect(found).toEqual({ stored: 9, put: 22, deleted: 2 });
+  });
+});
