@@ -3,6 +3,7 @@ import { clientOf, type Statehouse } from "./client.js";
 import { invalidRequest } from "./errors.js";
 import { checkedLimit, PAGE_SIZE } from "./listing.js";
 import { CLIENT_NAMES, checkOptions, WRITE_CALL_NAMES } from "./option-names.js";
+import { followTools } from "./parallel-tools.js";
 import { textOfId } from "./selection.js";
 import { type Bookmark, type ChatCommit, ChatStep, STEP_NAMES, type StepOptions } from "./step.js";
 import type { CallOptions, ClientOptions, Target, WriteCallOptions } from "./transport.js";
@@ -115,13 +116,18 @@ export class Chat<Message extends object = Record<string, unknown>> {
    * @throws ConflictError if `after` is set, and is not the key of the last message.
    */
   async append(messages: readonly Message[], options?: StepOptions): Promise<ChatCommit> {
-    const step = this.step(options);
+    const step = this.#step(options);
     step.append(messages);
     return step.commit();
   }
 
   /** Begin a step: messages, with what was read and written to produce them, in one commit. */
   step(options: StepOptions = {}): ChatStep<Message> {
+    followTools();
+    return this.#step(options);
+  }
+
+  #step(options: StepOptions = {}): ChatStep<Message> {
     checkOptions("an append or a step", options, STEP_NAMES);
     const chat = {
       chat_id: this.id,

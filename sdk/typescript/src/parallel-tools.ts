@@ -18,17 +18,31 @@ interface Reader {
   readonly earlier: Reader | undefined;
   /** By address, how many of the key's writes it has seen; undefined once a write has used that. */
   readonly seen: Map<string, number | undefined>;
+  /** Whether it stands for the read that a refusal has asked for, which may leave no reader. */
+  isRetry?: boolean;
 }
 
 interface Key {
   writes: number;
   /** The reads since the last write. */
   reads: number;
-  /** Whether a write without a reader has replaced a value that was read several times. */
-  hasRival: boolean;
+  /** How many others had read the value that a write without a reader replaced, and may use it. */
+  rivals: number;
+  /** Whether one of them was refused. Its next read must not excuse the others. */
+  isContested: boolean;
 }
 
-let storage: AsyncLocalStorage<Reader> | undefined;
+let storage: AsyncLocalStorage<Reader | undefined> | undefined;
+
+/**
+ * Call this before any tool begins. Node.js follows only the promises that are created afterwards,
+ * and tools that await earlier ones would share their readers.
+ */
+export function followTools(): void {
+  if (storage || !isNode()) return;
+  storage = new (process.getBuiltinModule("node:async_hooks").AsyncLocalStorage)();
+  storage.enterWith(undefined);
+}
 
 export class ParallelTools {
   readonly #keys = new Map<string, Key>();
@@ -52,7 +66,22 @@ export class ParallelTools {
   isOvertaken(address: string): boolean {
     const key = this.#key(address);
     const seen = this.#readerOf(address)?.seen.get(address);
-    return seen === undefined ? key.hasRival && key.reads === 0 : seen < key.writes;
+    if (seen !== undefined) return seen < key.writes;
+    return key.rivals > 0 && (key.reads === 0 || key.isContested);
+  }
+
+  /** Record that the calling code was told to read the key again. */
+  noteRefusal(address: string): void {
+    const key = this.#key(address);
+    const reader = this.#readerOf(address);
+    if (reader?.seen.get(address) === undefined) {
+      key.rivals--;
+      key.isContested = true;
+    } else if (!reader.isRetry) return;
+    if (this.#currentReader()?.isTool) return;
+    const retry = this.#nextReader();
+    retry.isRetry = true;
+    retry.seen.set(address, key.writes);
   }
 
   noteWrite(address: string): void {
@@ -61,17 +90,20 @@ export class ParallelTools {
     const reader = this.#readerOf(address);
     const hasRead = reader?.seen.get(address) !== undefined;
     // A tool's own reader has all its reads, so the tool needs no counting.
-    if (!hasRead) key.hasRival = key.reads > 1 && !this.#currentReader()?.isTool;
+    if (!hasRead && !isOvertaken) {
+      key.rivals = this.#currentReader()?.isTool ? 0 : Math.max(key.reads - 1, 0);
+      key.isContested = false;
+    }
     key.writes++;
     key.reads = 0;
-    if (isOvertaken || !(hasRead || key.hasRival)) return;
+    if (isOvertaken || !(hasRead || key.rivals > 0)) return;
     // The callers of the code that read have its reader too, and may mean to overwrite the key.
     reader?.seen.set(address, undefined);
     this.#nextReader().seen.set(address, key.writes);
   }
 
   #key(address: string): Key {
-    const key = this.#keys.get(address) ?? { writes: 0, reads: 0, hasRival: false };
+    const key = this.#keys.get(address) ?? { writes: 0, reads: 0, rivals: 0, isContested: false };
     this.#keys.set(address, key);
     return key;
   }
@@ -94,9 +126,6 @@ export class ParallelTools {
 
   #enter(isTool: boolean, earlier: Reader | undefined): Reader {
     const reader = { owner: this, isTool, earlier, seen: new Map() };
-    if (!storage && isNode()) {
-      storage = new (process.getBuiltinModule("node:async_hooks").AsyncLocalStorage)();
-    }
     storage?.enterWith(reader);
     return reader;
   }

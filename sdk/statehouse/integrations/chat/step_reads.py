@@ -3,6 +3,9 @@
 Against other requests, a step has the conditions of a transaction's block. But the node checks them
 against the stored key, and so cannot see that two tools of one step have both built on one value.
 `ParallelTools` refuses the second of those writes.
+
+A tool may read in a task of its own, as `gather` does, and asyncio does not tell whose that is.
+So a write whose own task has not read the key is refused if it may rest on such a read that is old.
 """
 
 import asyncio
@@ -30,6 +33,10 @@ def _running_tools() -> set[object]:
         return {*threading.enumerate()}
 
 
+def _has_ended(tool: object) -> bool:
+    return isinstance(tool, asyncio.Task) and tool.done()
+
+
 @dataclass
 class _Key:
     """Who has read and written one key."""
@@ -40,16 +47,29 @@ class _Key:
     writer: object = None
     """The tool that buffered the last write."""
     rivals: set[object] = field(default_factory=set)
-    """What was running when a tool that had not read the key replaced a value that several had."""
+    """What was running when a value was replaced that a reader may have handed on."""
+    is_contested: bool = False
+    """Whether one of those reads was not the writer's, so that a later read proves nothing."""
+    refused: set[object] = field(default_factory=set)
+    """The tools that were told to read again since the last write."""
 
     def is_outdated_for(self, tool: object) -> bool:
         if tool in self.current or tool in self.overtaken:
             return tool in self.overtaken
-        # Its read may have run in a task of its own, as in `gather` or `wait_for`.
-        return tool in self.rivals and tool is not self.writer and not self.current
+        has_read_again = bool(self.current) and (tool in self.refused or not self.is_contested)
+        return tool in self.rivals and tool is not self.writer and not has_read_again
 
-    def overtake_all_but(self, tool: object) -> None:
-        self.overtaken |= self.current - {tool}
+    def overtake_all_but(self, tool: object, owner: object) -> None:
+        others, has_read = self.current - {tool}, tool in self.current
+        if len(others) > 1 and not has_read:
+            self.rivals |= _running_tools() - {tool}
+            self.is_contested = True
+        elif any(map(_has_ended, others)):
+            # The task that runs the tools may mean to overwrite what they have left.
+            self.rivals |= _running_tools() - {tool, owner}
+            self.is_contested |= has_read
+        self.refused.clear()
+        self.overtaken |= others
         self.current &= {tool}
 
 
@@ -60,6 +80,7 @@ class ParallelTools:
         self.lock = threading.RLock()
         """Held from looking at the step's writes until that is noted here."""
         self._keys: dict[bytes, _Key] = {}
+        self._owner = _current_tool()
 
     def note_read(self, address: bytes, *, shows_buffer: bool) -> None:
         """Record a read by the current tool. One through the client shows no buffered write."""
@@ -75,7 +96,9 @@ class ParallelTools:
 
     def check_overwrite(self, address: bytes) -> None:
         """Raise ConflictError if the current tool has read the key, but not its last write."""
-        if address in self._keys and self._keys[address].is_outdated_for(_current_tool()):
+        tool, key = _current_tool(), self._keys.get(address)
+        if key is not None and key.is_outdated_for(tool):
+            key.refused.add(tool)
             names = names_in(address)
             raise ConflictError(
                 f"key {names.key!r} of {names.agent_id!r} has a write in this step, as of a"
@@ -86,9 +109,7 @@ class ParallelTools:
     def note_write(self, address: bytes) -> None:
         """Record that the current tool has buffered a write."""
         tool, key = _current_tool(), self._keys.setdefault(address, _Key())
-        if tool not in key.current and tool is not key.writer:
-            key.rivals = _running_tools() if len(key.current) > 1 else set()
-        key.overtake_all_but(tool)
+        key.overtake_all_but(tool, self._owner)
         key.writer = tool
 
     def note_commit(self, address: bytes) -> bool:
@@ -96,7 +117,7 @@ class ParallelTools:
         tool = _current_tool()
         with self.lock:
             key = self._keys.setdefault(address, _Key())
-            key.overtake_all_but(tool)
+            key.overtake_all_but(tool, self._owner)
             return key.writer in (None, tool)
 
 

@@ -158,3 +158,46 @@ async def test_later_tools_may_set_a_key_that_earlier_ones_have_only_read(stateh
             await asyncio.create_task(replace_cart(item))
         step.append(DONE)
     assert statehouse.get("carts", "ada") == ["milk"]
+
+
+@pytest.mark.parametrize("first", ["get", "get in a task", "no read"])
+async def test_a_read_in_a_task_of_its_own_cannot_undo_another_tools_write(statehouse, first):
+    has_read, has_written = asyncio.Event(), asyncio.Event()
+
+    async def add_tea():
+        await has_read.wait()
+        cart = await READS[first](client, step) if first in READS else ["bag"]
+        step.put("carts", "ada", [*cart, "tea"])
+        if first in READS:
+            await step.get("carts", "ada")  # As for its answer, or by a third tool.
+        has_written.set()
+
+    async def add_milk():
+        (cart,) = await asyncio.gather(step.get("carts", "ada"))
+        has_read.set()
+        await has_written.wait()
+        with a_conflict():
+            step.put("carts", "ada", [*cart, "milk"])
+        (cart,) = await asyncio.gather(step.get("carts", "ada"))
+        step.put("carts", "ada", [*cart, "milk"])
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await asyncio.gather(add_tea(), add_milk())
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["bag", "tea", "milk"]
+
+
+async def test_tools_that_read_in_tasks_may_take_turns_and_their_caller_may_overwrite(statehouse):
+    one_at_a_time = asyncio.Lock()
+
+    async def add(item):
+        async with one_at_a_time:
+            (cart,) = await asyncio.gather(step.get("carts", "ada"))
+            step.put("carts", "ada", [*cart, item])
+            return len(cart)
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        assert await asyncio.gather(add("tea"), add("milk"), add("jam")) == [1, 2, 3]
+        step.put("carts", "ada", [])
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == []
