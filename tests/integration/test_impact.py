@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from functools import partial
 
 import pytest
 from statehouse.cli.main import run
@@ -357,3 +358,56 @@ def test_the_cli_names_the_writes_to_every_agent_and_marks_cuts(server, client, 
     assert f"agent=archive  namespace={client.namespace}-2  wrote copy" in printed
     assert printed.count("wrote note") == 10
     assert "and to 2 more agents" in printed
+
+
+def test_a_refusal_that_wrote_nothing_is_a_reader(client):
+    client.put("policy", "limit", 1)
+    with client.begin_transaction(reason="refund 7") as refusal:
+        refusal.get("policy", "limit")
+
+    (reader,) = client.impact("policy", "limit").readers
+    assert (reader.commit_ts, reader.operations) == (refusal.commit_ts, [])
+    page = conversations.impact(client, "policy", "limit")
+    assert [each.metadata.reason for each in page.readers] == ["refund 7"]
+    assert not page.corrections
+
+
+def test_version_zero_finds_those_who_read_that_a_key_had_no_value(client):
+    def read(how):
+        with client.begin_transaction() as tx:
+            how(tx)
+            tx.put("clerk", "decision", "no")
+        return tx.commit_ts
+
+    def each_way():
+        return [
+            read(lambda tx: tx.get("policy", "limit")),
+            read(lambda tx: tx.scan_prefix("policy", "li")),
+            read(lambda tx: tx.observe("policy", client.get_state("policy", "limit"))),
+        ]
+
+    start = client.head().commit_ts
+    before = each_way()
+    read(lambda tx: tx.get("other", "limit"))
+    client.put("policy", "limit", 100)
+    each_way()
+    client.delete("policy", "limit")
+    after = each_way()
+
+    for impact in (client.impact, partial(conversations.impact, client)):
+        page = impact("policy", "limit", 0, after=start)
+        assert [reader.commit_ts for reader in page.readers] == before + after
+        assert (page.version, page.commit_ts, page.trimmed) == (0, 0, False)
+
+
+def test_a_read_names_the_point_that_it_read(client):
+    snapshot = client.put("memory", "old", "hail")
+    with client.begin_transaction() as tx:
+        tx.search("memory", "hail")
+        tx.get("policy", "limit")
+        last = client.put("memory", "new", "hail")
+        tx.put("clerk", "decision", "yes")
+
+    (event,) = client.replay("clerk", with_reads=True)
+    for reads in (event.reads, client.explain("clerk", "decision").root.reads):
+        assert {read.key: read.read_at for read in reads} == {"old": snapshot, "limit": last}

@@ -25,12 +25,15 @@ def target(version: tuple[str, str, int]) -> wire.ImpactTarget:
 async def page(
     session: Session,
     request: wire.ImpactRequest,
+    version: int | None,
     limit: int | None,
     progress: Callable[[int, int], object] | None,
 ) -> Impact[ReplayEvent]:
-    """Return one page of readers. A request without a version means the latest."""
-    request.version, written_at = await _find_version(session, request)
-    start, trimmed, end = max(request.after, written_at), not written_at, 0
+    """Return one page of readers. Version None is the latest, and 0 the key's absence."""
+    written_at = 0
+    if version != 0:
+        request.version, written_at = await _find_version(session, request)
+    start, trimmed, end = max(request.after, written_at), version != 0 and not written_at, 0
     readers: list[ReplayEvent] = []
     while True:
         request.limit = 0 if limit is None else limit - len(readers)

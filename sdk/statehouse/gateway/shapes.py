@@ -57,7 +57,7 @@ class EventOperation(StoredValue, total=False):
 
 
 class Read(TypedDict):
-    """A version that a commit read. `commit_ts` wrote it."""
+    """A version that a commit read. `commit_ts` wrote it, and it was the latest at `read_at`."""
 
     namespace: str
     agent_id: str
@@ -66,6 +66,7 @@ class Read(TypedDict):
     commit_ts: int
     observed: bool
     rank: int
+    read_at: int
 
 
 class ReadRange(TypedDict):

@@ -16,8 +16,8 @@ class Impact(Model, Generic[Reader]):
         namespace: The agent's namespace.
         agent_id: The agent that owns the key.
         key: The key.
-        version: The version. Pass it when you read the next page.
-        commit_ts: The commit that wrote its value, or 0 if retention removed that version.
+        version: The version, or 0 for the key's absence. Pass it when you read the next page.
+        commit_ts: The commit that wrote its value, or 0 if there is none or it was trimmed.
         readers: The commits that read it, oldest first: each a `ReplayEvent` from the client, or an
             `AgentCommit` from `statehouse.conversations`.
         next: The value for `after` that reads the next page, which may be empty. None on the last.

@@ -749,7 +749,7 @@ export interface components {
         };
         /**
          * Read
-         * @description A version that a commit read. `commit_ts` wrote it.
+         * @description A version that a commit read. `commit_ts` wrote it, and it was the latest at `read_at`.
          */
         Read: {
             agent_id: string;
@@ -758,6 +758,7 @@ export interface components {
             namespace: string;
             observed: boolean;
             rank: number;
+            read_at: number;
             version: number;
         };
         /**
@@ -1314,7 +1315,8 @@ export interface components {
          * ImpactRequest
          * @description `version` defaults to the latest. For the next page, pass it, and `next` as `after`.
          *
-         *     `with_repeats` includes adjacent versions that wrote the same value again.
+         *     Version 0 finds those who read that the key had no value. `with_repeats` includes adjacent
+         *     versions that wrote the same value again.
          */
         ImpactRequest: {
             agent_id: string;

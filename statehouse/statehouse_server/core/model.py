@@ -406,6 +406,8 @@ class ReadRow(Struct, frozen=True, gc=False):
     """0 if the key did not exist."""
     observed: bool = False
     rank: int = 0
+    read_at: int = 0
+    """A commit_ts at which the key had this version."""
 
 
 class Context(Struct, frozen=True, gc=False):
@@ -417,6 +419,8 @@ class Context(Struct, frozen=True, gc=False):
     """The key ranges that it read."""
     before: Sequence[Record | None] = ()
     """The previous record for each operation in scope; None if absent or a system record."""
+    unreadable_count: int | None = None
+    """The writes, reads and ranges that were hidden from the reader, if they were counted."""
 
 
 class ErasureProof(Struct, frozen=True, gc=False):

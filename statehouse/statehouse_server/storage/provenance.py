@@ -1,11 +1,21 @@
 """Finds which version set each field of a value, and which commits led to a commit."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from statehouse_server.core.model import EventBody, Kind, Metadata, Observation
+from statehouse_server.core import system_records
+from statehouse_server.core.model import (
+    EventBody,
+    EventOperationRow,
+    Expectation,
+    KeyRange,
+    Kind,
+    Metadata,
+    Observation,
+    Precondition,
+)
 
 Version = TypeVar("Version")
 
@@ -138,6 +148,44 @@ def observations_of(body: EventBody) -> Iterator[Observation]:
     for observation in () if body.provenance is None else body.provenance.observations:
         if observation.read_at < body.commit_ts:
             yield observation
+
+
+def agent_writes(body: EventBody) -> list[int]:
+    """Returns the indexes of the operations on agents: not those on cursors, rules or users."""
+    return [
+        index
+        for index, row in enumerate(body.operations)
+        if not row.agent_id.startswith(system_records.PREFIX)
+    ]
+
+
+def is_readable_refusal(body: EventBody, may_read: Callable[[str, str], bool]) -> bool:
+    """Whether a commit changed no key, and a caller may read every agent that it involves.
+
+    No written key makes such a commit visible, so it belongs to those who may see its inputs.
+    """
+    written = [body.operations[index] for index in agent_writes(body)]
+    if any(_changes_keys(row) for row in written):
+        return False
+    conditions = [
+        row
+        for row in body.preconditions
+        if row.expectation == Expectation.VERSION
+        and not system_records.is_system_record(row.agent_id, row.key)
+    ]
+    reads: list[Observation | Precondition | KeyRange] = [*conditions, *body.ranges]
+    reads += observations_of(body)
+    if not reads:
+        # A search without hits names no agent, so only a reader of all namespaces sees its commit.
+        return not body.operations and may_read("", "")
+    agents = {(row.namespace, row.agent_id) for row in reads}
+    agents.update((row.namespace, row.agent_id) for row in written)
+    return all(may_read(*agent) for agent in agents)
+
+
+def _changes_keys(row: EventOperationRow) -> bool:
+    is_key = not system_records.is_system_record(row.agent_id, row.key)
+    return is_key or row.key in system_records.NEVER_TRIMMED
 
 
 class MergeSource(NamedTuple):

@@ -147,8 +147,8 @@ class TestExplain:
         with causal_store.view() as view:
             first = next(view.explain("default", "a", "k", 5))
             assert first.reads == (
-                ReadRow("default", "a", "j", 1, 2),
-                ReadRow("default", "a", "n", 0, 0),
+                ReadRow("default", "a", "j", 1, 2, read_at=4),
+                ReadRow("default", "a", "n", 0, 0, read_at=4),
             )
 
     def test_values_are_included_for_the_key_and_its_causes(self, causal_store):
@@ -169,7 +169,7 @@ class TestExplain:
         with causal_store.view() as view:
             assert self.summarize(view, agent="f") == self.summarize(view, at=5)
             rows = list(view.explain("default", "f", "own"))
-            assert rows[0].reads == (ReadRow("default", "f", "k", 1, 5),)
+            assert rows[0].reads == (ReadRow("default", "f", "k", 1, 5, read_at=8),)
             assert [(row.event.commit_ts, row.distance) for row in rows[:2]] == [(9, 0), (5, 1)]
             inherited = next(view.explain("default", "f", "k"))
             assert inherited.event.operations[0].value == b"5"
@@ -188,7 +188,7 @@ class TestExplain:
             assert self.summarize(view) == [(5, 0), (3, 1), (1, 2)]
             assert self.summarize(view, "x") == [(6, 0), (5, 1), (3, 2), (1, 3)]
             merge, source, _ = view.explain("default", "a", "k")
-            assert merge.reads == (ReadRow("default", "f", "k", 1, 3),)
+            assert merge.reads == (ReadRow("default", "f", "k", 1, 3, read_at=4),)
             assert [operation.value for operation in source.event.operations] == [b"3"]
 
     def test_merge_from_a_future_point_or_system_record_is_ignored(self, store, writer):

@@ -96,7 +96,7 @@ async def impact(
         client: The client.
         agent_id: The agent.
         key: The key.
-        version: Defaults to the latest.
+        version: Defaults to the latest. 0 finds those who read that the key had no value.
         limit: The page size. None returns all readers.
         after: The `next` of the previous page.
         progress: Called during the scan with the number of commits scanned and the total.
@@ -107,17 +107,19 @@ async def impact(
         One page of readers, oldest first.
 
     Raises:
-        InvalidRequestError: `version` or `limit` is 0.
+        InvalidRequestError: `limit` is 0.
         NotFoundError: The key has no such version.
         PointOutOfRangeError: `after` is after the latest commit.
     """
-    check_positive(version=version, limit=limit)
+    check_positive(limit=limit)
     address = Key(client.namespace, agent_id, key)
-    write = await _find_write(client, address, version)
+    write = _NO_WRITE if version == 0 else await _find_write(client, address, version)
     if write is None:
         problem = "was never written" if version is None else f"has no version {version}"
         raise NotFoundError(f"key {key!r} of agent {agent_id!r} {problem}")
-    versions = await _versions_with_value(client, address, write, with_repeats=with_repeats)
+    versions = None
+    if write is not _NO_WRITE:
+        versions = await _versions_with_value(client, address, write, with_repeats=with_repeats)
 
     readers: list[AgentCommit] = []
     corrections: list[AgentCommit] = []
@@ -128,8 +130,8 @@ async def impact(
         request = client.impact(
             agent_id,
             key,
-            versions.first,
-            last_version=versions.last,
+            versions.first if versions else 0,
+            last_version=versions.last if versions else None,
             limit=None if limit is None else limit - len(readers),
             after=after,
             progress=progress,
@@ -140,7 +142,7 @@ async def impact(
                 continue
             commit = await agent_commit(client, event, address)
             commit = replace(commit, read=_matching_read(event))
-            if await _is_correction(client, event, versions.written_at):
+            if versions and await _is_correction(client, event, versions.written_at):
                 corrections.append(commit)
             else:
                 readers.append(commit)
@@ -310,6 +312,10 @@ class _ValueWrite:
     version: int
     commit_ts: int
     is_trimmed: bool
+
+
+_NO_WRITE = _ValueWrite(requested_version=0, version=0, commit_ts=0, is_trimmed=False)
+"""Stands for the absence of a key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -484,7 +490,7 @@ async def _is_correction(client: AsyncStatehouse, event: ReplayEvent, written_at
         written_at: The commit that wrote the version.
     """
     read = _matching_read(event)
-    if read is None:
+    if read is None or not event.operations:
         return False
     key = Key(read.namespace, read.agent_id, read.key)
     if _keys_written(event) == {key}:

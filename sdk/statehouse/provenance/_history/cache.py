@@ -349,7 +349,8 @@ class HistoryCache:
                 by_address[address_of(version), commit_ts] = version
                 by_key[version.key, commit_ts] = version
         for event in result.readers:
-            if event.commit_ts > self.end_ts:
+            # A commit that wrote nothing has passed no text on.
+            if event.commit_ts > self.end_ts or not event.operations:
                 continue
             for read in event.reads or ():
                 match = by_address.get((address_of(read), read.commit_ts))

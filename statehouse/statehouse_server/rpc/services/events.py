@@ -7,7 +7,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.model import Event, Record
 from statehouse_server.core.pauses import Pause
-from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import without_unreadable_reads
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
@@ -43,11 +43,14 @@ class EventScope:
     """Whether the client can check the proof of a commit whose note is stored apart."""
     operations_max: int = 0
     """Each event has only its first operations in scope. 0 for all."""
+    commits: tuple[int, ...] = ()
+    """If any, these commits in ascending order replace the scope. `caller` filters all of each."""
 
     @property
     def is_indexed(self) -> bool:
         """Whether an index finds these events, so that no others are scanned."""
-        return bool(self.agent_id) and not (self.prefix or self.run_id or self.caused_by)
+        is_filtered = self.prefix or self.run_id or self.caused_by
+        return bool(self.commits or (self.agent_id and not is_filtered))
 
     def events(
         self, view: StateView, start: int, end: int, batch_size: int, *, newest_first: bool = False
@@ -55,6 +58,9 @@ class EventScope:
         """The events from start to end, inclusive, read `batch_size` at a time."""
         if self.proof_only:
             return view.links(start, end)
+        if self.commits:
+            commits = [commit_ts for commit_ts in self.commits if start <= commit_ts <= end]
+            return view.listed_events(commits, (self.caller or UNRESTRICTED).may_read, batch_size)
         events = view.events(
             self.namespace,
             self.agent_id,

@@ -35,7 +35,7 @@ class Replays:
     ) -> AsyncGenerator[bytes, None]:
         """Yield encoded ReplayResponses; the last one of a range names its end."""
         scope, stale = _scope_of(request), is_stale(request.consistency)
-        if request.with_reads and caller.is_restricted:
+        if (request.with_reads or request.commits) and caller.is_restricted:
             # Even if the caller may read everything now: that may change during a watch.
             scope = replace(scope, caller=caller)
         if request.follow and scope.agent_id is not None:
@@ -189,4 +189,5 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         complete=request.HasField("start") and not request.skip_trimmed,
         checks_notes=request.checks_notes,
         operations_max=request.operations_max,
+        commits=tuple(sorted(set(request.commits))),
     )

@@ -121,6 +121,8 @@ def _fill_note_proof(message: state_pb2.Event, proof: NoteProof) -> None:
 def _fill_context(message: state_pb2.Event, context: Context) -> None:
     message.reads.extend([read_to_wire(read) for read in context.reads])
     message.ranges.extend([range_to_wire(key_range) for key_range in context.ranges])
+    if context.unreadable_count is not None:
+        message.unreadable_count = context.unreadable_count
     for operation, before in zip(message.operations, context.before, strict=False):
         if not operation.HasField("system_change"):
             fill_record(operation.before, operation.key, before)

@@ -513,7 +513,7 @@ def test_verify_covers_all_events_a_suffix_or_one_agent(tmp_path):
         ("Explain", {**KEY, "version": 1, "at": {"commit_ts": 1}}, "INVALID_ARGUMENT"),
         ("Explain", {**KEY, "at": {"time_us": 1}}, "BEFORE_BEGINNING"),
         ("Explain", AGENT, "INVALID_ARGUMENT"),
-        ("Impact", KEY, "INVALID_ARGUMENT"),
+        ("Impact", {**KEY, "last_version": 1}, "INVALID_ARGUMENT"),
         ("Impact", {**KEY, "version": 2, "last_version": 1}, "INVALID_ARGUMENT"),
         ("Impact", {**KEY, "version": 1, "after": 2**64 - 1}, "FUTURE_POINT"),
         ("Diff", {}, "INVALID_ARGUMENT"),
