@@ -44,6 +44,7 @@ SECTIONS: Final = {
     "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
     "large_histories": "the history of a long thread; diff, merge and rollback in a large agent",
     "scan": "a text search of 1,000 threads, compared with PostgreSQL's ILIKE",
+    "rerun": "how many past decisions run again per CPU second",
     "expiry": "the time to erase idle threads, and the disk space that deleted ones leave",
     "purge": "what purging trimmed history from 1 GB costs, and the commit latency meanwhile",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",

@@ -22,6 +22,7 @@ FIGURES: Final = {
     "first_search": ".*",
     "search_neighbours": ".*",
     "purge": ".*",
+    "rerun": ".*",
     "release": ".*",
     "forget": ".*, (node CPU|bytes written): .*",
     "expiry": "Expire --erase .*",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
+import warnings
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -59,9 +60,12 @@ from statehouse._calls import (
 )
 from statehouse._calls.attachments import Attacher, touch
 from statehouse._calls.backfill import BackfillJob
+from statehouse._calls.past import BoundSession, Past
+from statehouse._calls.rerun import Backtest
 from statehouse._calls.scope import Scope
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
+from statehouse._session import diversion
 from statehouse._session.drivers import AsyncSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.watches import AsyncWatch
@@ -106,6 +110,7 @@ from statehouse.models.history import (
 )
 from statehouse.models.impact import Impact
 from statehouse.models.merge import Merge, Resolver, Strategy
+from statehouse.models.rerun import Rerun
 from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, FoundRecord, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
@@ -1127,7 +1132,9 @@ class AsyncStatehouse:
             verified,
             embed_missing,
         )
-        hits, _ = await self._session.run(search.search, request, self._scope.at(at))
+        found, served_at = await self._session.run(search.search, request, self._scope.at(at))
+        hits = search.Hits(found)
+        hits.served_at = served_at
         if self._is_read_for_transaction(at):
             outside_reads.note_records(self._config, agent, [hit.record for hit in hits])
         return hits
@@ -1606,6 +1613,82 @@ class AsyncStatehouse:
         if pause_s is None:
             raise _gave_up(conflict, retry.attempts_made) from conflict
         await self._session.pause(pause_s)
+
+    async def rerun(
+        self,
+        commits: Iterable[int | ReplayEvent],
+        fn: Callable[[AsyncTransaction, ReplayEvent], Awaitable[Any]],
+        *,
+        replace: Mapping[tuple[str, str], Any] | None = None,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> list[Rerun]:
+        """Run a transaction's function on what past commits saw, and commit nothing.
+
+        While `fn` runs, every client in its thread and tasks reads that past, returns the recorded
+        results of effects, and refuses to write, take a lease or start an effect. Each run is
+        independent: it does not see what another would have written.
+
+        Args:
+            commits: Their commit_ts numbers, or events such as those of `replay` and `impact`.
+            fn: An async function that takes a transaction, and the commit's event. The event's
+                `metadata` and `operations` say which decision this is.
+            replace: Values to read instead, by agent and key. `ABSENT` hides a key. One that no
+                run reads gives a warning.
+            progress: Called with the number of commits done and the total.
+
+        Returns:
+            For each commit, in the given order: the result and how the writes differ, or an error.
+
+        Example:
+            ```python
+            async def refund(tx, event=None):
+                tx.put("order/7", "refund", min(800, await tx.get("policy", "limit")))
+
+            await client.put("policy", "limit", 100)
+            await client.transact(refund)
+            past = [event async for event in client.replay("order/7")]
+            (run,) = await client.rerun(past, refund, replace={("policy", "limit"): 500})
+            assert run.diffs[0].changed[0].after.value == 500
+            ```
+        """
+        callbacks.check_function(fn, "fn", is_awaited=not self._session.is_blocking)
+        callbacks.check_function(progress, "progress")
+        backtest, done = Backtest(self._scope, commits, replace), 0
+        for batch in backtest.batches():
+            pasts = await self._session.run(backtest.load, batch)
+            done += len(batch) - len(pasts)
+            for past in pasts:
+                await self._rerun_one(backtest, past, fn)
+                done += 1
+                if progress is not None:
+                    progress(done, len(backtest.reruns))
+            if progress is not None and not pasts:
+                progress(done, len(backtest.reruns))
+        for name in backtest.unused_replacements():
+            warnings.warn(f"no run has read the replaced key {name}", stacklevel=2)
+        return backtest.results()
+
+    async def _rerun_one(
+        self,
+        backtest: Backtest,
+        past: Past,
+        fn: Callable[[AsyncTransaction, ReplayEvent], Awaitable[Any]],
+    ) -> None:
+        session: Any = BoundSession(self._session, past)
+        tx = AsyncTransaction(session, backtest.scope, None, None)
+        tx.txn_id, tx._read_at = past.event.txn_id, past.at
+        event = backtest.reruns[past.event.commit_ts].event
+        result, error = None, None
+        try:
+            try:
+                with diversion.to(past):
+                    result = await self._session.result_of(fn(tx, event))
+                callbacks.checked_result(result, "fn")
+            except Exception as raised:
+                error = raised
+            await self._session.run(backtest.finish, past, tx, result, error)
+        finally:
+            tx._abort_on_error()
 
     # -- Undo -------------------------------------------------------------------------------------
 

@@ -127,6 +127,10 @@ class OutsideReads:
         if not builds_on_value or seen.version is None or written.version == seen.version + 1:
             self._keys[address] = written
 
+    def scanned_at(self, agent: Agent, prefix: str) -> list[int]:
+        """Return the point of each scan of a prefix."""
+        return [span.served_at for span in self._spans.get(agent, ()) if span.prefix == prefix]
+
     def has_read(self, address: bytes) -> bool:
         """Return whether a recorded read covers the key."""
         return self._seen(address) is not None

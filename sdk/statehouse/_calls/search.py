@@ -19,6 +19,7 @@ from statehouse._search.embedder import Embedder
 from statehouse._search.index import Index, Schema, Unconfirmed
 from statehouse._search.refusals import BATCH_RECORDS, Unembedded, embed_accepted
 from statehouse._search.text import key_and_value
+from statehouse._session import diversion
 from statehouse._session.session import Session
 from statehouse._values import callbacks
 from statehouse._values.embedding import Embedding
@@ -30,6 +31,9 @@ from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import At, StateResult
 
 Result = TypeVar("Result")
+
+UseIndex = Callable[..., Awaitable[tuple[list[SearchHit], int]]]
+"""Has the arguments of `_use_index`."""
 
 _ATTEMPTS_MAX: Final = 5
 
@@ -96,19 +100,33 @@ def check_embedder(embedder: object) -> None:
         )
 
 
-async def search(session: Session, query: Search, at: At | None) -> tuple[list[SearchHit], int]:
-    """Return the hits, and the commit_ts that was searched."""
+class Hits(list[SearchHit]):
+    """The result of a search, which names its point even if it is empty."""
+
+    served_at = 0
+
+
+async def search(
+    session: Session, query: Search, at: At | None, use_index: UseIndex | None = None
+) -> tuple[list[SearchHit], int]:
+    """Return the hits, and the commit_ts that was searched.
+
+    `use_index` replaces the session's cache of indexes, for a search that the node cannot rank.
+    """
+    if (past := diversion.current.get()) is not None:
+        return await past.search(session, query, at)
     vector = await _query_vector(session, query)
     rank = partial(_warn_and_rank, query, vector)
     complete = None
     if vector and query.embedder is not None:
         complete = partial(_complete_vectors, session, query.source, query.embedder)
     with _dropping_if_denied(session, query.source):
-        has_index = await _has_index(session, query.source, at)
+        has_index = use_index is None and await _has_index(session, query.source, at)
         if not has_index and (found := await _try_in_node(session, query, vector, at)):
             return [hit for _, hit in found.hits], found.served_at
+        use_index = use_index or _use_index
         for attempt in range(_ATTEMPTS_MAX):
-            ranked, commit_ts = await _use_index(session, query.source, at, rank, complete)
+            ranked, commit_ts = await use_index(session, query.source, at, rank, complete)
             hits = await _read_hits(session, query.source, ranked, commit_ts)
             if hits is not None:
                 return hits, commit_ts

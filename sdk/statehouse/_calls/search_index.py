@@ -15,6 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -151,6 +152,17 @@ async def of_the_past(session: Session, source: Source, head: Head, commit_ts: i
     past = SharedIndex(await compute(session, source.new_index), commit_ts, commit_ts, head)
     await _load(session, source, past)
     return past
+
+
+async def moved_to(
+    session: Session, source: Source, past: SharedIndex | None, commit_ts: int
+) -> SharedIndex:
+    """Advance an index of the past to a commit, or else load one there."""
+    head = Head(commit_ts, b"")
+    with suppress(TrimmedError):
+        if past and past.since <= commit_ts and await _catch_up(session, source, past, head):
+            return past
+    return await of_the_past(session, source, head, commit_ts)
 
 
 def keep(session: Session, source: Source, shared: SharedIndex) -> None:

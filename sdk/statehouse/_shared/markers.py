@@ -6,8 +6,11 @@ afterwards. So the entries of `extra` that begin with `statehouse.` stay, and wi
 that `statehouse.keep` names. Nothing that stays may hold a user's text: it can never be erased.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final
+
+_POINT: Final = re.compile(r"[0-9]{1,19}")
 
 PREFIX: Final = "statehouse."
 KEEP: Final = PREFIX + "keep"
@@ -16,6 +19,15 @@ EXPIRES_DELETED: Final = PREFIX + "expires_deleted"
 """On an erasure: it covers only deleted threads, so it is no activity of one that has their id."""
 DEFER_PURGE: Final = PREFIX + "defer_purge"
 """On an erasure: nobody waits for the disks, so a node may purge it later, together with others."""
+SEARCHED_AT: Final = PREFIX + "searched_at"
+"""The points of the searches that no recorded hit shows, separated by spaces."""
+MESSAGES_AT: Final = PREFIX + "messages_at"
+"""On a chat's step: the points at which it read the messages. 0 if there were none yet."""
+
+
+def points_in(extra: Mapping[str, str], name: str) -> list[int]:
+    """Return the commit_ts numbers in one of the two entries above."""
+    return [int(text) for text in extra.get(name, "").split() if _POINT.fullmatch(text)]
 
 
 def kept_names(extra: Mapping[str, str]) -> list[str]:
@@ -39,5 +51,6 @@ def kept_entries(
 
 
 def without(extra: Mapping[str, str]) -> dict[str, str]:
-    """Return `extra` as people should see it, without the marker."""
-    return {name: text for name, text in extra.items() if name != KEEP}
+    """Return `extra` as people should see it, without the entries that only code reads."""
+    hidden = KEEP, SEARCHED_AT, MESSAGES_AT
+    return {name: text for name, text in extra.items() if name not in hidden}

@@ -56,6 +56,7 @@ from statehouse.models.impact import Impact
 from statehouse.models.leases import LeaseHolder, LeaseToken
 from statehouse.models.merge import Merge, MergedKey
 from statehouse.models.ownership import Ownership
+from statehouse.models.rerun import Rerun
 from statehouse.models.retention import (
     ErasureStatus,
     RemainingCopy,
@@ -131,6 +132,7 @@ __all__ = [
     "RemainingCopy",
     "RemovalChange",
     "ReplayEvent",
+    "Rerun",
     "RetentionPreview",
     "RetentionRule",
     "RevocationChange",

@@ -1,13 +1,15 @@
 """The chat for asyncio."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, Unpack
 
 from statehouse import StateResult
+from statehouse._values import callbacks
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.chat.log import ChatCommit, ChatPage, MessageLog, checked_id
+from statehouse.integrations.chat.rerun import rerun_steps
 from statehouse.integrations.chat.step import BaseStep
-from statehouse.models import SearchHit
+from statehouse.models import ReplayEvent, Rerun, SearchHit
 from statehouse.models.events import WriteFields
 
 
@@ -85,6 +87,20 @@ class AsyncChat(ClientOwner):
     def step(self, *, after: str | None = None, **metadata: Unpack[WriteFields]) -> AsyncChatStep:
         """Begin a step, for `async with`. See `Chat.step`."""
         return AsyncChatStep(self._clients, self._log, after, **metadata)
+
+    async def rerun(
+        self,
+        commits: Iterable[int | ReplayEvent],
+        fn: Callable[[AsyncChatStep, ReplayEvent], Awaitable[Any]],
+        *,
+        replace: Mapping[tuple[str, str], Any] | None = None,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> list[Rerun]:
+        """Run an async function on what past steps saw. See `Chat.rerun`."""
+        callbacks.check_function(fn, "fn", is_awaited=True)
+        return await rerun_steps(
+            self._client, self.agent_id, self.step, commits, fn, replace, progress
+        )
 
     async def pop(self) -> Any:
         """Remove the last message, and return it or None. See `Chat.pop`."""
