@@ -82,6 +82,9 @@ READS_OF_AN_AGENT = {
 OTHER_READS = {
     "state.GetIdempotencyKey": {"idempotency_key": NAMESPACE | {"key": "k"}},
     "state.ReadMany": {"queries": [AGENT | {"key": "k"}, AGENT | {"prefix": "many/"}]},
+    "state.ReadMany as then": {
+        "queries": [AGENT | {"prefix": "", "at": AT_EARLY, "as_then": True}]
+    },
     "state.ListAgents": NAMESPACE,
     "state.ListAgents live": NAMESPACE | {"live": True},
     "state.ListAgents removed": NAMESPACE | {"removed": True},
@@ -102,6 +105,7 @@ OTHER_READS = {
     "state.Replay of an empty namespace": {"namespace": "empty"},
     "state.Replay by run": NAMESPACE | {"run_id": "run", "prefix": "absent"},
     "state.Replay by cause": NAMESPACE | {"caused_by": EARLY},
+    "state.Replay of listed commits": {"commits": list(range(1, 1025))},
     "state.Replay of proofs": {"proof_only": True},
     "history.Resolve": AGENT | {"at": {"label": "end"}},
     "history.Resolve by time": AGENT | {"at": {"time_us": START_US + 6}},

@@ -344,6 +344,14 @@ def test_a_page_that_ends_before_an_erased_key_is_exact(client):
     assert rerun(client, decided, first).result == ["a"]
 
 
+def test_a_longer_page_than_the_recorded_one_is_listed(client):
+    commit(client, lambda tx: [tx.put("notes", key, 1) for key in "abc"])
+    decided = commit(client, lambda tx: tx.list_keys("notes", limit=2))
+    for limit, unrecorded in ((1, ()), (2, ()), (3, ("notes/*",))):
+        run = rerun(client, decided, lambda tx, limit=limit: tx.list_keys("notes", limit=limit))
+        assert (len(run.result), run.unrecorded) == (limit, unrecorded)
+
+
 def test_a_search_past_an_erased_record_needs_its_recorded_hits(client):
     def search(tx, word="hail"):
         return [hit.key for hit in tx.search("memory", word)]

@@ -169,28 +169,35 @@ class PastReads:
     async def range(self, session: Session, request: Any, at: int) -> list[state.Record]:
         """Answer the function's scan, or listing of keys."""
         names, page = (request.namespace, request.agent_id, request.prefix), request.page
-        is_now = at in (0, self.at)
-        if is_now and not (at and self._has_range(names)):
-            self.note_unrecorded(f"{label_of(names)}*")
-        replaced = self.replaced_under(names) if is_now else {}
         limit = page.limit if page.HasField("limit") else None
+        if limit == 0:
+            return []
+        is_now = at in (0, self.at)
+        replaced = self.replaced_under(names) if is_now else {}
         # Each replaced key may hide a stored one.
         wider = state.Page(after=page.after, reverse=page.reverse)
         if limit is not None:
             wider.limit = limit + len(replaced)
         answer = await self.fetch(session, query_at(names, at or self.at, wider))
         records = _with_replaced(answer.records, replaced, page)[:limit]
-        if answer.erased_key and limit != 0:
-            is_full = len(records) == limit
-            if not (is_full and _follows(answer.erased_key, records[-1].key, page)):
-                raise self.refuse(f"the value of {names[1]}/{answer.erased_key} was erased")
+        last = records[-1].key if len(records) == limit else ""
+        if answer.erased_key and not (last and _follows(answer.erased_key, last, page)):
+            raise self.refuse(f"the value of {names[1]}/{answer.erased_key} was erased")
+        if is_now and not (at == self.at and self._has_range(names, page, last)):
+            self.note_unrecorded(f"{label_of(names)}*")
         return records
 
-    def _has_range(self, names: Names) -> bool:
+    def _has_range(self, names: Names, page: state.Page, last: str) -> bool:
+        """Return whether the commit read a page that ends at `last`, or "" for no end."""
         if self.at in markers.points_in(self.event.metadata.extra, markers.MESSAGES_AT):
             return True
-        spans = self.event.ranges
-        return any((span.namespace, span.agent_id, span.prefix) == names for span in spans)
+        for span in self.event.ranges:
+            if (span.namespace, span.agent_id, span.prefix) != names:
+                continue
+            has_start = span.reverse == page.reverse and span.after in ("", page.after)
+            if has_start and not (span.last and (not last or _follows(last, span.last, page))):
+                return True
+        return False
 
     def replaced_under(self, prefix: Names) -> dict[str, state.Record]:
         """Return the replaced records with a prefix, by key."""
