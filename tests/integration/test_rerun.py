@@ -73,10 +73,6 @@ def rows(records):
     return [(record.key, record.value, record.version) for record in records]
 
 
-def ranking(hits):
-    return [(hit.key, hit.value, pytest.approx(hit.score)) for hit in hits]
-
-
 def decide_claim(client, tx, number, meanwhile=lambda: None, quote=None):
     """Read in the ways that the bits of `number` choose, and return all that was seen."""
     name, seen = f"claim/{number}", [tx.get("rules", "limit"), tx.get("flags", f"u{number % 3}")]
@@ -364,6 +360,28 @@ def test_a_search_past_an_erased_record_needs_its_recorded_hits(client):
     run = rerun(client, decided, search)
     assert (run.result, run.approximate) == (["hail"], ("memory/*",))
     assert_refused(rerun(client, decided, partial(search, word="fraud")), "fraud was erased")
+
+
+def test_searches_follow_a_memory_through_deletes_and_a_removal(client):
+    def search(tx):
+        return [(hit.key, round(hit.score, 6)) for hit in tx.search("memory", "hail")]
+
+    log = {}
+    for change in (
+        lambda: None,
+        lambda: None,
+        lambda: None,
+        lambda: client.put("memory", "a", "hail"),
+        lambda: client.put("memory", "b", "hail on the roof"),
+        lambda: client.delete("memory", "a"),
+        lambda: client.remove_agent("memory"),
+        lambda: client.put("memory", "c", "hail"),
+    ):
+        change()
+        with client.begin_transaction() as tx:
+            seen = search(tx)
+        log[tx.commit_ts] = seen
+    assert [run.result for run in client.rerun(log, lambda tx, _: search(tx))] == list(log.values())
 
 
 def test_a_name_that_later_became_a_fork_was_empty(client):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._calls.search_index import SharedIndex
+from statehouse._calls.search_index import MovingIndex
 from statehouse._session import diversion
 from statehouse._session.session import Session
 from statehouse._shared import markers
@@ -53,7 +53,10 @@ class Shared:
         self.cluster_id = ""
         self.versions: dict[tuple[Names, int, int], state.Record] = {}
         """What the current batch of commits read, by names, version and commit_ts."""
-        self.indexes: dict[Hashable, SharedIndex] = {}
+        self.last_commit_ts = 0
+        """That of the current batch."""
+        self.indexes: dict[Hashable, MovingIndex] = {}
+        """For what was searched most recently."""
         self._verified = verified
 
     async def fetch(self, session: Session, queries: Sequence[state.Query]) -> list[Fetched]:

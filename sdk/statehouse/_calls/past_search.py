@@ -6,7 +6,7 @@ added no hit leaves its point in the metadata, except before 0.17.0.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
@@ -20,7 +20,7 @@ from statehouse._calls.past_reads import (
     names_of,
     query_at,
 )
-from statehouse._calls.search_index import SharedIndex, Source
+from statehouse._calls.search_index import MovingIndex, SharedIndex, Source
 from statehouse._search.index import Index
 from statehouse._session.session import Session
 from statehouse._shared import markers
@@ -101,8 +101,7 @@ class PastSearch:
     async def _hits_at(self, point: int) -> list[SearchHit]:
         past, session = self._past, self._session
         with past.real_calls():
-            use_index = partial(_use_moving_index, past.shared)
-            hits, _ = await search.search(session, self._query, point, use_index)
+            hits = await _search(past.shared, session, self._query, point)
         is_as_recorded = self._is_as_recorded(hits)
         witness = next((read for read in self._recorded if read.read_at == point), None)
         if is_as_recorded and witness is not None:
@@ -132,22 +131,34 @@ def _ranking(hits: list[SearchHit]) -> list[tuple[str, int, float]]:
     return [(hit.key, hit.record.version, hit.score) for hit in hits]
 
 
-async def _use_moving_index(
-    shared: Shared,
+async def _search(
+    shared: Shared, session: Session, query: search.Search, point: int
+) -> list[SearchHit]:
+    """Search at a point. From the second search of the same records, one index moves forward.
+
+    The node would have to index them again for each point of the past.
+    """
+    key = query.source.cache_key, query.source.needs_words
+    # While it is out of the cache, no concurrent search can move it.
+    moving = shared.indexes.pop(key, None)
+    use_index = moving and partial(_use_index, moving, shared.last_commit_ts)
+    hits, _ = await search.search(session, query, point, use_index)
+    shared.indexes[key] = moving or MovingIndex()
+    if len(shared.indexes) > _INDEXES_MAX:
+        del shared.indexes[next(iter(shared.indexes))]
+    return hits
+
+
+async def _use_index(
+    moving: MovingIndex,
+    horizon: int,
     session: Session,
     source: Source,
-    at: Any,
+    at: int,
     use: Callable[[Index], list[SearchHit]],
     complete: Callable[[SharedIndex], Awaitable[None]] | None,
 ) -> tuple[list[SearchHit], int]:
-    """Move one index forward through history, instead of loading one for each search."""
-    key = source.cache_key, source.needs_words
-    # While it is out of the cache, no concurrent search can move it.
-    index = await search_index.moved_to(session, source, shared.indexes.pop(key, None), at)
+    shared = await moving.at(session, source, at, horizon)
     if complete is not None:
-        await complete(index)
-    hits = await search_index.compute(session, index.use, lambda: use(index.index))
-    shared.indexes[key] = index
-    if len(shared.indexes) > _INDEXES_MAX:
-        del shared.indexes[next(iter(shared.indexes))]
-    return hits, at
+        await complete(shared)
+    return await search_index.compute(session, shared.use, lambda: use(shared.index)), at

@@ -87,6 +87,7 @@ class Backtest:
         if not session.cluster_id:
             await session.status()
         self._shared.cluster_id = session.cluster_id
+        self._shared.last_commit_ts = max(events, default=0)
         pasts = []
         for commit_ts in batch:
             rerun, event = self.reruns[commit_ts], events.get(commit_ts)

@@ -111,7 +111,7 @@ async def search(
 ) -> tuple[list[SearchHit], int]:
     """Return the hits, and the commit_ts that was searched.
 
-    `use_index` replaces the session's cache of indexes, for a search that the node cannot rank.
+    `use_index` supplies an index, in place of the node and of the session's cache.
     """
     if (past := diversion.current.get()) is not None:
         return await past.search(session, query, at)
@@ -121,7 +121,7 @@ async def search(
     if vector and query.embedder is not None:
         complete = partial(_complete_vectors, session, query.source, query.embedder)
     with _dropping_if_denied(session, query.source):
-        has_index = use_index is None and await _has_index(session, query.source, at)
+        has_index = use_index is not None or await _has_index(session, query.source, at)
         if not has_index and (found := await _try_in_node(session, query, vector, at)):
             return [hit for _, hit in found.hits], found.served_at
         use_index = use_index or _use_index

@@ -14,6 +14,7 @@ A session has one user, so an index is never shared by callers with different pe
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -28,7 +29,7 @@ from statehouse._session.session import Session
 from statehouse._shared.threads import in_thread
 from statehouse._transport import signal_safety
 from statehouse._wire import decode, requests
-from statehouse.errors import StatehouseError, TrimmedError
+from statehouse.errors import AgentNotFoundError, StatehouseError, TrimmedError
 from statehouse.models.history import Head
 from statehouse.models.state import At
 
@@ -152,17 +153,6 @@ async def of_the_past(session: Session, source: Source, head: Head, commit_ts: i
     past = SharedIndex(await compute(session, source.new_index), commit_ts, commit_ts, head)
     await _load(session, source, past)
     return past
-
-
-async def moved_to(
-    session: Session, source: Source, past: SharedIndex | None, commit_ts: int
-) -> SharedIndex:
-    """Advance an index of the past to a commit, or else load one there."""
-    head = Head(commit_ts, b"")
-    with suppress(TrimmedError):
-        if past and past.since <= commit_ts and await _catch_up(session, source, past, head):
-            return past
-    return await of_the_past(session, source, head, commit_ts)
 
 
 def keep(session: Session, source: Source, shared: SharedIndex) -> None:
@@ -354,3 +344,60 @@ def _records(event: state.Event) -> list[state.Record]:
         for operation in event.operations
         if not operation.HasField("system_change")
     ]
+
+
+# -- Moving through the past
+
+
+class MovingIndex:
+    """An index of the past, for one search at a time at points that mostly ascend."""
+
+    def __init__(self) -> None:
+        self._shared: SharedIndex | None = None
+        self._ahead: deque[state.Event] = deque()
+        """The events after the index's commit, up to `_read_through`."""
+        self._read_through = 0
+
+    async def at(
+        self, session: Session, source: Source, commit_ts: int, horizon: int
+    ) -> SharedIndex:
+        """Return the index at a commit. It may read events ahead, up to commit `horizon`."""
+        if (shared := self._shared) is not None and shared.since <= commit_ts:
+            with suppress(TrimmedError, AgentNotFoundError):
+                if await self._advance(session, source, shared, commit_ts, max(commit_ts, horizon)):
+                    return shared
+        self._ahead.clear()
+        self._shared = await of_the_past(session, source, Head(commit_ts, b""), commit_ts)
+        self._read_through = commit_ts
+        return self._shared
+
+    async def _advance(
+        self, session: Session, source: Source, shared: SharedIndex, commit_ts: int, horizon: int
+    ) -> bool:
+        """Return False if the events cannot update the index, or are too many."""
+        event_count = 0
+        while shared.through < commit_ts:
+            if self._read_through == shared.through and not await self._read_ahead(
+                session, source, horizon
+            ):
+                return False
+            end_ts, events = min(commit_ts, self._read_through), []
+            while self._ahead and self._ahead[0].commit_ts <= end_ts:
+                events.append(self._ahead.popleft())
+            event_count += len(events)
+            operations = (operation for event in events for operation in event.operations)
+            if event_count >= _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
+                return False
+            await compute(session, _advance, shared, events, end_ts, shared.head)
+        return True
+
+    async def _read_ahead(self, session: Session, source: Source, end_ts: int) -> bool:
+        through, names = self._read_through, (source.namespace, source.agent_id)
+        request = requests.replay(
+            *names, through + 1, end_ts, limit=_PAGE_RECORDS, prefix=source.prefix
+        )
+        events = [event for response in await session.collect(request) for event in response.events]
+        self._ahead.extend(events)
+        self._read_through = events[-1].commit_ts if len(events) == _PAGE_RECORDS else end_ts
+        # A replay omits earlier agents that had the same name, including their removal.
+        return await _removed_at(session, source, Head(end_ts, b"")) <= through
