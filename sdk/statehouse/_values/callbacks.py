@@ -14,6 +14,8 @@ Result = TypeVar("Result")
 
 def check_function(function: Any, name: str, *, is_awaited: bool = False) -> None:
     """Check a function before anything is done. `is_awaited` allows an async function."""
+    if function is None:
+        return  # Most optional ones are omitted, and inspecting is slow.
     for candidate in (function, type(function).__call__):
         if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
             problem = "a generator function, which nothing would iterate; pass one that returns"
