@@ -141,7 +141,7 @@ async def _search(
     key = query.source.cache_key, query.source.needs_words
     # While it is out of the cache, no concurrent search can move it.
     moving = shared.indexes.pop(key, None)
-    use_index = moving and partial(_use_index, moving, shared.last_commit_ts)
+    use_index = partial(_use_index, moving, shared.last_commit_ts) if moving else None
     hits, _ = await search.search(session, query, point, use_index)
     shared.indexes[key] = moving or MovingIndex()
     if len(shared.indexes) > _INDEXES_MAX:
