@@ -42,7 +42,8 @@ from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import truncate_record
 
 _THROTTLE_AFTER_S: Final = 0.05
-"""Earlier than other reads, because many new workers search at once, as after a deployment."""
+"""Earlier than other reads, because many new workers search at once, as after a deployment.
+Those that run at the same time share it."""
 _SHORT_S: Final = 0.5
 _SHORT_BYTES: Final = 512 * 1024
 _SHORT_UNKEPT_ROWS: Final = 64
@@ -249,7 +250,7 @@ class Selections:
     def __init__(self, reads: Reads) -> None:
         self._reads = reads
         self._admission = Admission(limits.RUNNING_SEARCHES_MAX)
-        self._short_count = 0
+        self._running_count = 0
         self._imported: set[str | None] = set(_ORDERS) - set(_MODULES)
 
     def scan(self, request: ScanRequest, caller: Caller) -> AsyncGenerator[bytes, None]:
@@ -266,17 +267,17 @@ class Selections:
         self, view: StateView, request: ScanRequest, caller: Caller
     ) -> Message | None:
         """Return the whole reply, or None if it needs a stream. Other calls run meanwhile."""
-        if self._short_count >= limits.RUNNING_SEARCHES_MAX:
+        if self._running_count >= limits.RUNNING_SEARCHES_MAX:
             return None
-        self._short_count += 1
+        self._running_count += 1
         try:
             await self._import_for(request)
             reply, pacer = _Reply(self._reads, view, request, caller), self._reads.pacer
             verification = self._reads.verification_steps(view, request, reply.queries)
             collector = _OneMessage(reply, chain(verification, reply.rows()), pacer.now_s)
             # Several that began at once would delay other calls by a turn each.
-            is_unfinished = self._short_count > 1 or await pacer.run_short(collector.run_turn)
-            read = pacer.start(throttle_after_s=_THROTTLE_AFTER_S)
+            is_unfinished = self._running_count > 1 or await pacer.run_short(collector.run_turn)
+            read = pacer.start(throttle_after_s=_THROTTLE_AFTER_S / self._running_count)
             while is_unfinished and await read.resume():
                 try:
                     is_unfinished = collector.run_turn()
@@ -284,7 +285,7 @@ class Selections:
                     read.pause()
             return collector.message
         finally:
-            self._short_count -= 1
+            self._running_count -= 1
 
     async def _messages(
         self, request: ScanRequest, caller: Caller, build: Callable[[_Reply, list[Any]], Message]
@@ -292,13 +293,17 @@ class Selections:
         await self._import_for(request)
         async with self._reads.view(request, request.at) as view:
             reply = _Reply(self._reads, view, request, caller)
+            self._running_count += 1
             messages = self._reads.stream_verified(
                 *(view, request, reply.queries, reply.rows(), _size_bytes, partial(build, reply)),
-                throttle_after_s=_THROTTLE_AFTER_S,
+                throttle_after_s=_THROTTLE_AFTER_S / self._running_count,
             )
-            async with aclosing(messages):
-                async for message in messages:
-                    yield message
+            try:
+                async with aclosing(messages):
+                    async for message in messages:
+                        yield message
+            finally:
+                self._running_count -= 1
 
     async def _import_for(self, request: ScanRequest) -> None:
         order = request.selection.WhichOneof("order")
