@@ -54,7 +54,7 @@ def revert_period(
         raise click.UsageError("pass --yes to revert without a terminal, or --dry-run")
     with output.stage_progress() as report:
         plan = plan_period_revert(
-            settings.client, since, until, parse_namespace(folder), report, undelete=bool(undelete)
+            settings.client, since, until, parse_namespace(folder), report, undelete=undelete
         )
     preview = list(_preview_lines(plan, folder))
     is_undecided = undelete is None and "deleted" in plan.kept.values()

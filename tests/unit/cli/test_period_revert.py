@@ -95,6 +95,8 @@ def test_what_was_deleted_comes_back_only_on_request(ctl, store, client, decisio
         assert (result.code, "pass --undelete" in result.err) == (code, bool(code))
     if decision == ("--undelete",):
         assert texts_in(store) == {"deleted": "private", "anew": "private", "changed": "good"}
+    elif decision:
+        assert texts_in(store) == {"changed": "good"}
     else:
         assert texts_in(store) == {"anew": "tea", "changed": "good"}
         assert "may have asked for that:\n  m/anew\n  m/deleted\n" in result.err

@@ -9,7 +9,7 @@ the memory gets the repaired value back. The revert of another period is no such
 that turns out to be too short can be reverted again with an earlier start.
 
 Nothing tells a customer's wish from a bug, so a value that the period deleted comes back only on
-request, even if its key was written again.
+request, even if its key was written again. If that is declined, such a key is deleted again.
 
 The revert is committed as a repair, so `revert_repair` undoes it. Its id is derived from the period
 and the folder. A second attempt therefore continues the first one, under the same id.
@@ -116,11 +116,12 @@ async def plan_period_revert(
     folder: Namespace = (),
     progress: StageProgress = ignore_progress,
     *,
-    undelete: bool = False,
+    undelete: bool | None = None,
 ) -> PeriodPlan:
     """Preview the revert of a period, in a folder of the memories or in all. Nothing is written.
 
-    Only with `undelete` does it bring back what the period deleted.
+    `undelete` says whether to bring back what the period deleted. With False, what the period wrote
+    after a deletion is deleted. With None, such a memory is left as it is, for a later decision.
 
     Raises:
         InvalidRequestError: The period ends before it begins, or a label has no folder.
@@ -146,14 +147,16 @@ async def plan_period_revert(
     for group in _groups(log.memories):
         for written, outcome in await _plan_group(client, group, read_at):
             name = layout.memory_name(written.agent_id, written.key)
-            restores = isinstance(outcome, memories.Repair) and outcome.value is not ABSENT
-            undeletes = restores and written.has_deletion
-            if undeletes and not undelete:
-                kept[name] = "deleted"
-            elif isinstance(outcome, memories.Repair):
-                changes[name] = outcome
-                if undeletes:
+            if isinstance(outcome, memories.Repair):
+                if outcome.value is ABSENT or not written.has_deletion:
+                    changes[name] = outcome
+                elif undelete:
+                    changes[name] = outcome
                     undeleted.add(name)
+                elif undelete is False and outcome.current.exists:
+                    changes[name] = _deletion(written, outcome.current)
+                else:
+                    kept[name] = "deleted"
             elif outcome == "reverted":
                 already_reverted.append(name)
             elif outcome != "unchanged":
@@ -289,11 +292,15 @@ async def _read_bases(
     }
 
 
+def _deletion(written: WrittenMemory, current: StateResult) -> memories.Repair:
+    return memories.Repair(written.agent_id, current, value=ABSENT, source=current)
+
+
 def _plan_memory(
     written: WrittenMemory, base: _Base, current: StateResult, current_ttl: timedelta | None
 ) -> _Outcome:
     """Return what makes a memory as it was, whoever has written it since."""
-    deletion = memories.Repair(written.agent_id, current, value=ABSENT, source=current)
+    deletion = _deletion(written, current)
     old = base.record
     is_first_version = written.versions[0] == 1
     if is_first_version or (old is not None and not old.exists and not old.erased):
