@@ -29,7 +29,11 @@ from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clie
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations._base.fence import Fence, Position
-from statehouse.integrations._base.memory_files import MEMORY_FILES, MEMORY_FILES_LAYOUT
+from statehouse.integrations._base.memory_files import (
+    DEFAULT_MEMORY_AGENT,
+    MEMORY_FILES,
+    MEMORY_FILES_LAYOUT,
+)
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
@@ -94,7 +98,7 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
     def __init__(
         self,
         client: ClientOrUrl = None,
-        agent_id: str = "memory",
+        agent_id: str = DEFAULT_MEMORY_AGENT,
         *,
         metadata: Mapping[str, Any] | None = None,
         erase_on_delete: bool = False,
@@ -136,7 +140,7 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
     def __init__(
         self,
         client: ClientOrUrl = None,
-        agent_id: str = "memory",
+        agent_id: str = DEFAULT_MEMORY_AGENT,
         *,
         metadata: Mapping[str, Any] | None = None,
         erase_on_delete: bool = False,
