@@ -134,6 +134,8 @@ async def test_a_chat_in_the_formats_of_the_providers(client, mark, missing):
         {"role": "user", "parts": [{"type": "file", "url": mark("AI SDK")}], "id": mark("id")},
     )
     chat.pop()
+    with chat.step(reason=mark("reason")) as step:
+        step.append({"role": "assistant", "content": "Refunded."})
     client.put("chat/t", "upload", mark.bytes("own key"))
     assert await missing() == []
 

@@ -17,6 +17,7 @@ from typing import IO, Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse._bridge import run_blocking
+from statehouse._shared import markers
 from statehouse._values.names import RESERVED
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
@@ -127,17 +128,20 @@ class Copy:
         # A step is in the commit of its result, and again in that of the checkpoint after it.
         written: set[tuple[str, str, int]] = set()
         for start in range(0, len(commits), _COMMITS_PER_READ):
-            keys, times = {}, {}
+            keys, times, reasons = {}, {}, {}
             for commit in commits[start : start + _COMMITS_PER_READ]:
                 names = [operation.key for operation in commit.operations]
                 if owned := [key for key in names if decoder.owns(source.agent_id, key)]:
                     keys[commit.commit_ts], times[commit.commit_ts] = owned, commit.committed_at
+                    reasons[commit.commit_ts] = _personal_reason(commit)
             for commit_ts, steps in sorted((await decoder.steps(source, keys)).items()):
                 for step in steps:
                     identity = step.path, step.id, step.commit_ts
                     if identity not in written and (changes := self._changes(decoder, step)):
                         written.add(identity)
                         time = step.ended_at or times.get(commit_ts)
+                        if reason := reasons.get(commit_ts):
+                            changes["reason"] = reason
                         await self._write(
                             "step", source.agent_id, path=step.path, time=time, **changes
                         )
@@ -234,6 +238,11 @@ class Copy:
             case None | str() | int() | float():
                 return value
         return self._plain(Placeholder.of("unsupported", type(value).__name__), name)
+
+
+def _personal_reason(commit: ReplayEvent) -> str:
+    """Return a commit's reason, unless it is marked as free of users' words, as the saver's are."""
+    return "" if "reason" in markers.kept_names(commit.metadata.extra) else commit.metadata.reason
 
 
 def _readable_keys(commit: ReplayEvent) -> list[str]:
