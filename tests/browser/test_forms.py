@@ -2,6 +2,7 @@
 
 import pytest
 from playwright.sync_api import expect
+from statehouse.integrations.chat import Chat
 
 from tests.browser.layout import check_page
 
@@ -105,3 +106,17 @@ def test_forget_keeps_its_input_when_more_is_selected(open_console, client, agen
     expect(page.get_by_label("Reason")).to_have_value("ticket 4711")
     assert "anna" not in page.url
     assert len(client.scan_prefix(f"store/{agent_id}", "")) == 2
+
+
+def test_forget_asks_for_the_tenant_of_an_id_that_several_use(open_console, client, agent_id):
+    for tenant in ("acme", "globex"):
+        chat = Chat(f"{agent_id}-{tenant}", client, metadata={"user_id": agent_id, "org": tenant})
+        chat.append({"role": "user", "content": "Hi"})
+    page = open_console(f"/forget?where=user_id={agent_id}")
+    expect(page.get_by_role("alert")).to_contain_text("org=acme, org=globex")
+    check_page(page, "forget-tenants")
+    page.get_by_label("Tenant").fill("org=globex")
+    page.get_by_role("button", name="Select").click()
+
+    expect(page.locator(".preview")).to_contain_text(f"{agent_id}-globex")
+    expect(page.locator(".preview")).not_to_contain_text("acme")

@@ -375,9 +375,9 @@ def test_a_folder_leads_to_a_user_only_on_evidence(client, visit, folder, headin
 
 
 def test_a_number_in_a_name_is_no_evidence(client, file):
-    write_in_run(client, "t", ("memories", "7"), "own-run", key="first", user_id="7", org="a")
+    write_in_run(client, "t", ("memories", "7"), "own-run", key="first", user_id="7")
     client.erase("t", everything=True, remove=True, timeout=0)  # As when it has expired.
-    say(client, "later", user_id="7", org="a")
+    say(client, "later", user_id="7")
     for folder, text in (("memories/7/web", "own-route"), ("orders/7", "foreign")):
         remember(client, folder, text)
     (order,) = exported(client, file, metadata={"user_id": "7"}).proposed
@@ -385,6 +385,81 @@ def test_a_number_in_a_name_is_no_evidence(client, file):
     assert [text in copy for text in ("own-run", "own-route", "foreign")] == [True, True, False]
     assert (order.name, "may mean something else" in order.why) == ("orders/7/note", True)
     assert order in forget(client, metadata={"user_id": "7"}, dry_run=True).proposed
+
+
+def expire_after_writing(client, folder, **metadata):
+    write_in_run(client, "expired", folder, "old-text", key="old", **metadata)
+    client.erase("expired", everything=True, remove=True, timeout=0)
+
+
+@pytest.mark.parametrize(
+    ("folder", "writer", "is_copied"),
+    [
+        (("notes", "7"), "globex", False),
+        (("notes", "ada"), "globex", False),
+        (("globex", "7"), "globex", False),
+        (("acme", "7"), "acme", True),
+        (("notes", A_UUID), "globex", True),
+    ],
+)
+def test_a_memory_that_outlasts_its_thread_may_be_another_tenants(
+    client, file, folder, writer, is_copied
+):
+    user = {"user_id": folder[1]}
+    expire_after_writing(client, folder, **user, tenant=writer)
+    write_in_run(client, "own", ("notes", folder[1]), "own-text", **user, tenant="acme")
+    report = exported(client, file, metadata=user)
+    copy = file.read_text("utf-8")
+    assert ("own-text" in copy, "old-text" in copy) == (True, is_copied)
+    doubts = [item.why.endswith("tenant of its writer is unknown") for item in report.proposed]
+    assert doubts == ([] if is_copied else [True])
+
+
+def test_naming_a_folder_does_not_take_what_a_known_namesake_may_have_written(client, file):
+    acme, globex = ({"user_id": "7", "tenant": tenant} for tenant in ("acme", "globex"))
+    request = {"metadata": acme, "memories": ["notes/7"]}
+    expire_after_writing(client, ("notes", "7"), **globex)
+    write_in_run(client, "own", ("notes", "7"), "own-text", **acme)
+    assert forget(client, **request, dry_run=True).proposed == ()  # Ids may be unique.
+
+    say(client, "namesake", **globex)
+    assert [item.name for item in exported(client, file, **request).proposed] == ["notes/7/old"]
+    assert re.findall("(own|old)-text", file.read_text("utf-8")) == ["own"]
+    with pytest.raises(ForgetIncompleteError, match="undecided"):
+        forget(client, **request, reason="request", erase=["notes/7"])
+    forget(client, **request, reason="request", erase=["notes/7"], keep=["notes/7/old"])
+    assert [item.key for item in StatehouseStore(client).search(("notes",))] == ["old"]
+
+
+def test_a_namesakes_memory_in_the_customers_folder_has_a_decision_of_its_own(client, visit):
+    for tenant in ("acme", "globex"):
+        write_in_run(client, tenant, ("notes", "7"), "text", tenant[0], user_id="7", tenant=tenant)
+    page = visit("/forget", where=["user_id=7", "tenant=acme"])
+    choices = json.loads(page.form().fields["choices"])
+    assert sorted(map(list, choices)) == [["notes/7/a"], ["notes/7/g"]]
+    acme = {"user_id": "7", "tenant": "acme"}
+    with pytest.raises(ForgetIncompleteError, match="undecided"):
+        forget(client, metadata=acme, erase=["notes/7"], reason="request")
+    assert [item.key for item in StatehouseStore(client).search(("notes",))] == ["g"]
+
+
+def test_a_thread_that_the_request_has_erased_leaves_no_doubt_about_its_tenant(client):
+    acme = {"user_id": "7", "tenant": "acme"}
+    write_in_run(client, "own", ("notes", "7"), "text", **acme)
+    say(client, "namesake", user_id="7", tenant="globex")
+    with pytest.raises(ForgetIncompleteError) as raised:
+        forget(client, metadata=acme, reason="request")
+    assert [item.why for item in raised.value.report.proposed] == ["its name has the customer's id"]
+    forget(client, metadata=acme, memories=["notes/7"], reason="request")
+    assert StatehouseStore(client).search(("notes",)) == []
+
+
+def test_the_default_memory_files_of_an_earlier_release_are_counted(client, file):
+    client.put("memory", "/memories/0a1b", {"path": "/memories/a.md", "text": "text"})
+    ada = {"metadata": {"user_id": "ada"}}
+    assert exported(client, file, **ada).gaps == {"no-user": ("memory",)}
+    client.set_attributes("memory", {"user_id": "bob"})
+    assert export_customer(client, file, **ada).gaps == {}
 
 
 def test_memory_files_without_a_user_are_counted(client, file):

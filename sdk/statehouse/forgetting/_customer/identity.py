@@ -9,7 +9,7 @@ neither. So how much an id proves depends on its form:
     any other           several people                evidence
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 from urllib.parse import unquote
@@ -35,6 +35,7 @@ from statehouse.forgetting._customer.model import (
     identifying_conditions,
     is_serial,
     other_conditions,
+    tenant_conditions,
     user_conditions,
 )
 from statehouse.forgetting._customer.thread_history import (
@@ -120,8 +121,9 @@ class Identity:
             if all(values.get(name) == [value] for name, value in wanted)
         }
         self._own_threads = {name[: store_layout.WRITER_NAME_CHARS_MAX] for name in own}
-        self._own_labels = request.customer_ids | set(self._beside_user.values())
-        self._own_labels |= {value for values in own.values() for _, value in _tenants_in(values)}
+        self._own_tenants = set(tenant_conditions(request.filter).values())
+        self._own_tenants |= {value for values in own.values() for _, value in _tenants_in(values)}
+        self._own_labels = {*request.customer_ids, *self._beside_user.values(), *self._own_tenants}
 
         self._is_user: dict[str, bool] = {}
         self._is_tenant: dict[str, bool] = {}
@@ -153,6 +155,11 @@ class Identity:
                 " one person, make a request for each; nothing was erased"
             )
 
+    @property
+    def has_namesake(self) -> bool:
+        """Whether a thread has the customer's id in a tenant that is not theirs."""
+        return any(value not in self._own_tenants for _, value in self.tenants)
+
     # -- What is theirs ----------------------------------------------------------------------------
 
     async def owns(self, memory: Address) -> bool:
@@ -178,6 +185,26 @@ class Identity:
         if not memory.is_in_store or await self.owns(memory):
             return False
         return not any(version.threads for version in await self._versions_of(memory))
+
+    async def is_of_unknown_tenant(self, memory: Address, erased: Collection[str]) -> bool:
+        """Return whether a run with the customer's id wrote there, and nothing shows its tenant.
+
+        A version records only its user. So once the thread of globex's user 7 has expired, what it
+        wrote in `notes/7` looks like a note of acme's user 7.
+
+        Args:
+            memory: A memory or a folder.
+            erased: The threads that this request has erased, which were the customer's.
+        """
+        if has_uuid(self._request.filter) or not (self._own_tenants and memory.is_in_store):
+            return False
+        if self._own_tenants.intersection(_folder_of(memory)) - self._request.customer_ids:
+            return False
+        known = {name[: store_layout.WRITER_NAME_CHARS_MAX] for name in (*self._agents, *erased)}
+        return any(
+            self._user_ids.intersection(version.users) and known.isdisjoint(version.threads)
+            for version in await self._versions_of(memory)
+        )
 
     async def _owns_folder(self, labels: Namespace, memory: Address) -> bool:
         """Return whether labels name the customer, and neither another tenant nor another user."""

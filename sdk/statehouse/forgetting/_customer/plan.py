@@ -29,6 +29,7 @@ from statehouse.forgetting import _own_keys
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
+from statehouse.forgetting._customer.identity import Identity
 from statehouse.forgetting._customer.model import (
     OWN_KEYS_GROUP,
     THREADS_GROUP,
@@ -84,14 +85,18 @@ class Planner:
         self,
         client: AsyncStatehouse,
         request: Request,
+        identity: Identity,
         progress: ProgressCallback,
         *,
         histories_max: int | None = None,
     ) -> None:
         self._client = client
         self._request = request
+        self._identity = identity
         self._progress = progress
         self._threads = ThreadSelector(client, request.filter, histories_max=histories_max)
+        self._just_erased: tuple[Erasure, ...] = ()
+        self._erased_threads: set[str] | None = None
 
         # The result so far.
         self._items: dict[Address, Item] = {}
@@ -125,8 +130,9 @@ class Planner:
                 " the request once statehouse-import has finished"
             )
         self._shared_stores = await shared_store.shared_stores(self._client)
+        self._just_erased = tuple(just_erased)
         await self._add_selection(now)
-        erasures = await self._find_erasures(just_erased)
+        erasures = await self._find_erasures()
         for number, erasure in enumerate(erasures, start=1):
             self._progress(f"Reading back erasure {number:,}")
             await self._add_erased(erasure)
@@ -173,7 +179,11 @@ class Planner:
                 item = await self._proposed_unless_shared(item)
             found.append(item)
         for name in self._request.memories:
-            found += await self._named_memories(name)
+            for item in await self._named_memories(name):
+                is_selected_folder = item.state == "selected" and item.is_memory_namespace
+                if is_selected_folder and await self._may_be_namesakes(item.address):
+                    continue  # Its memories have the customer's id, and so are each proposed.
+                found.append(item)
         selected = []
         for item in found:
             if item.state == "selected":
@@ -186,6 +196,15 @@ class Planner:
         for number, item in enumerate(selected, start=1):
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
+
+    async def _may_be_namesakes(self, memory: Address) -> bool:
+        """Return whether another tenant has the id, and may have written in a memory or folder."""
+        if not self._identity.has_namesake:
+            return False
+        if self._erased_threads is None:
+            erasures = await self._find_erasures()
+            self._erased_threads = listed_agents(erasure.item for erasure in erasures)
+        return await self._identity.is_of_unknown_tenant(memory, self._erased_threads)
 
     async def _proposed_unless_shared(self, thread: Item) -> Item:
         """Propose a thread with the user's others. A shared one is held back on its own instead."""
@@ -452,9 +471,9 @@ class Planner:
 
     # -- What the request has erased ---------------------------------------------------------------
 
-    async def _find_erasures(self, just_erased: Iterable[Erasure]) -> list[Erasure]:
+    async def _find_erasures(self) -> list[Erasure]:
         """Return the latest erasure of each item that the request has erased."""
-        erasures = list(just_erased)
+        erasures = list(self._just_erased)
         with self._noting_denial():
             recorded = await earlier_erasures(self._client, self._request)
             if self._request.may_store_run_id:
@@ -554,6 +573,10 @@ class Planner:
         why = "its name has the customer's id"
         if others:
             why += f", but {describe_users(others)} wrote it"
+        # One decision must not cover both the customer's memories and those of their namesake.
+        is_namesakes = any(user.name in tenant_names for user in others)
+        if is_namesakes or await self._may_be_namesakes(address):
+            group = ""
         item = Item("memory", address, why=why, group=group, state="proposed")
         self._new_proposals.append(replace(item, other_writers=tuple(others)))
 

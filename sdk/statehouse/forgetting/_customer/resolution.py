@@ -23,6 +23,7 @@ from statehouse.forgetting._customer.model import (
     Report,
     Request,
     identifying_conditions,
+    listed_agents,
     other_conditions,
     user_conditions,
 )
@@ -64,21 +65,23 @@ async def resolve(
     identity = await identify(client, request)
     if not just_erased:  # Otherwise the request was accepted, and is owed its report.
         identity.reject_if_ambiguous()
-    planner = Planner(
-        client, request, progress, histories_max=_HISTORIES_MAX_OF_COPY if for_copy else None
-    )
+    histories_max = _HISTORIES_MAX_OF_COPY if for_copy else None
+    planner = Planner(client, request, identity, progress, histories_max=histories_max)
     plan = await planner.read(now, occurrences=occurrences, just_erased=just_erased)
-    items = [await _with_evidence(identity, item) for item in plan.items]
+    erased = listed_agents(plan.having("erased"))
+    items = [await _with_evidence(identity, item, erased) for item in plan.items]
     if for_copy:
         why_several = await _why_several_customers(client, plan)
         items = [await _held_back_if_doubtful(client, request, item, why_several) for item in items]
     return replace(plan, items=tuple(items), examined_at=head.commit_ts)
 
 
-async def _with_evidence(identity: Identity, item: Item) -> Item:
+async def _with_evidence(identity: Identity, item: Item, erased: Collection[str]) -> Item:
     """Return an item, with what its name and its writers show if it is a proposed memory."""
     if not item.is_memory_proposal or item.other_writers:
         return item
+    if await identity.is_of_unknown_tenant(item.address, erased):
+        return replace(item, why=f"{item.why}, but the tenant of its writer is unknown")
     if await identity.has_only_their_number(item.address):
         return replace(item, why=f"{item.why}, but that number may mean something else")
     return replace(item, is_own=await identity.owns(item.address))
