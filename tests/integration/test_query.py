@@ -1,12 +1,14 @@
 """`query` and `count`. The store's test_selections.py also compares them to scans."""
 
 import asyncio
+import operator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
 
 import pytest
+from pydantic import create_model
 from statehouse._session.session import Session
 from statehouse.errors import ProtocolError, TypeMismatchError
 from statehouse.models import Grant, Preview
@@ -93,6 +95,51 @@ def test_operands_are_compared_as_they_would_be_stored(client):
     assert claims(client, where={"amount": {"$gt": 8000, "$lt": float("inf")}}) == [2]
 
 
+FINES = ["900.50", "5000.1", "-2", "-10.5", "0E-8", "0", "1E+3", "0.10", "9.5", "9.50"]
+LONG_FINES = [f"{10**30}.02", f"{10**30}.01"]
+TIMES = ["12:00:00.5Z", "12:00:00Z", "13:00:00+01:00", "13:30:00+05:30", "09:00:00-08:00"]
+TYPED_VALUES = [
+    [Decimal(text) for text in FINES + LONG_FINES],
+    [datetime.fromisoformat(f"2026-03-02T{time}") for time in TIMES],
+    [timedelta(hours=hours) for hours in (240, 48, 1.5, 0, -30, 24 * 400, 0.0001, 1.5)],
+]
+OPERATORS = {"$eq": operator.eq, "$ne": operator.ne, "$gt": operator.gt, "$lte": operator.le}
+
+
+@pytest.mark.parametrize("values", TYPED_VALUES, ids=["Decimal", "datetime", "timedelta"])
+def test_typed_fields_sort_and_compare_as_in_python(client, values):
+    model = create_model("Loan", field=type(values[0]), scan=str)
+    numbers = range(len(values))
+    with client.begin_transaction() as tx:
+        for number, value in enumerate(values):
+            loan = {"field": value, "scan": "" if number else "x" * 100_000}
+            tx.put(f"loan/{number:02}", "loan", model(**loan) if number % 2 else loan)
+
+    def found(**options):
+        return [int(row.agent_id[-2:]) for row in client.query("loan/", **options)]
+
+    for descending in (False, True):
+        order = {"order_by": "field", "descending": descending}
+        expected = sorted(numbers, key=values.__getitem__, reverse=descending)
+        assert found(**order) == expected
+        cursor = client.query("loan/", limit=2, **order)[-1].cursor
+        assert found(cursor=cursor, **order) == expected[2:]
+    for operand in values:
+        for name, test in OPERATORS.items():
+            expected = [n for n in numbers if test(values[n], operand)]
+            assert found(where={"field": {name: operand}}) == expected, (name, operand)
+
+
+def test_a_number_equals_its_text_and_a_string_only_itself(client):
+    for number, amount in enumerate(["7.00", "007", 0.1, "2026-03-02T13:00:00+01:00"]):
+        client.put(f"claim/{number}", "claim", {"amount": amount})
+    assert claims(client, where={"amount": 7}) == [0, 1]
+    assert claims(client, where={"amount": "007"}) == [1]
+    assert claims(client, where={"amount": {"$in": ["007", Decimal("0.10")]}}) == [1, 2]
+    assert claims(client, where={"amount": {"$nin": ["007", Decimal("0.10")]}}) == [0, 3]
+    assert claims(client, where={"amount": "2026-03-02T12:00:00Z"}) == [3]
+
+
 @pytest.mark.parametrize("preview_bytes", [None, 5])
 def test_values_that_the_node_does_not_test_take_their_places(client, preview_bytes):
     client.put("claim/4", "claim", {"amount": 500, "scan": "x" * 100_000})
@@ -119,6 +166,8 @@ def test_conditions_that_the_node_does_not_take_are_tested_too(client):
     [
         ({"where": {"amount": {"$over": 1}}}, r"Unsupported operator: \$over"),
         ({"where": {"amount": {"$in": "abc"}}}, r"\$in needs a list"),
+        ({"where": {"$or": [{"amount": 300}]}}, r"there is no \$or"),
+        ({"where": {"amount": {"$exists": "false"}}}, "needs True or False"),
         ({"where": lambda record: True}, "must be a dict"),
         ({"key": "claim", "key_prefix": "c"}, "not both"),
         ({"key": ""}, "key is empty"),

@@ -3,6 +3,7 @@
 import base64
 import sys
 from collections.abc import Mapping
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
@@ -13,7 +14,8 @@ from statehouse._calls import reads, selection
 from statehouse._calls.scope import Scope
 from statehouse._search.filters import conditions_of
 from statehouse._session.session import Session
-from statehouse._shared.conditions import Condition
+from statehouse._shared.conditions import BY_VALUE, EXISTS, LIST_OPERATORS, Condition
+from statehouse._shared.typed_text import is_time
 from statehouse._values import codec
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError
@@ -22,6 +24,9 @@ from statehouse.models.search import FoundRecord
 from statehouse.models.state import At
 
 _COMPARISONS: Final = ("$gt", "$gte", "$lt", "$lte")
+_AS_LIST_OPERATOR: Final = {"$eq": "$in", "$ne": "$nin"}
+_LOGICAL_OPERATORS: Final = ("$or", "$and", "$nor", "$not")
+"""Those of other databases. Taken for fields, they would match nothing."""
 _COUNTED_BYTES_MAX: Final = 64 * 1024
 """A count reads the longer values that it has to test one at a time."""
 
@@ -98,7 +103,16 @@ def _request(query: Query, **fields: Any) -> state.ScanRequest:
 
 
 def _filter(query: Query) -> selection.Filter:
-    return selection.Filter([*map(_as_stored, conditions_of(query.where, _as_list))])
+    conditions = conditions_of(query.where, _as_list)
+    for field, name, operand in conditions:
+        if field in _LOGICAL_OPERATORS:
+            raise InvalidRequestError(
+                f"there is no {field}; a record must meet every condition. Use $in for several"
+                " values of one field, or run several queries"
+            )
+        if name == EXISTS and operand not in (True, False):
+            raise InvalidRequestError(f"{EXISTS} needs True or False, got {operand!r:.60}")
+    return selection.Filter([*map(_as_stored, conditions)])
 
 
 def _as_list(operand: Any) -> Any:
@@ -106,12 +120,34 @@ def _as_list(operand: Any) -> Any:
 
 
 def _as_stored(condition: Condition) -> Condition:
-    """Give an operand the form that `put` gives a value, such as text for a datetime."""
+    """Give an operand the form that `put` gives a value, and compare such text by its value."""
     field, name, operand = condition
-    if name in _COMPARISONS and isinstance(operand, float | Decimal):
-        return field, name, float(operand)  # As text, a Decimal of 900 would exceed one of 5000.
-    stored: Any = codec.as_stored({field: operand})  # An error then names the field.
-    return field, name, stored[field]
+    if name in _COMPARISONS and _is_plain_bound(operand):
+        return field, name, operand if isinstance(operand, int) else float(operand)
+    fields: Any = codec.as_stored({field: operand})  # An error then names the field.
+    stored = fields[field]
+    if name in LIST_OPERATORS:
+        pairs = list(zip(operand, stored, strict=True))
+    else:
+        pairs = [(operand, stored)] if name in (*_COMPARISONS, *_AS_LIST_OPERATOR) else []
+    typed = [form for given, form in pairs if _is_typed(given, form)]
+    plain = [form for given, form in pairs if not _is_typed(given, form)]
+    if not typed:
+        return field, name, stored
+    return field, BY_VALUE, [_AS_LIST_OPERATOR.get(name, name), typed, plain]
+
+
+def _is_plain_bound(operand: Any) -> bool:
+    """Beside these, every comparison takes text for a number."""
+    return isinstance(operand, int | float) or (
+        isinstance(operand, Decimal) and not operand.is_finite()
+    )
+
+
+def _is_typed(operand: Any, stored: Any) -> bool:
+    """A string such as "007" means only itself. But JSON has no other way to give a time."""
+    is_quantity = isinstance(operand, int | float | Decimal | timedelta)
+    return (is_quantity and not isinstance(operand, bool)) or is_time(stored)
 
 
 def _field_order(order: Order) -> state.FieldOrder | None:

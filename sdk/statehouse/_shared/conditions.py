@@ -7,10 +7,13 @@ import json
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
 from functools import partial
 from typing import Any, Final
 
 import msgspec
+
+from statehouse._shared.typed_text import comparable
 
 Condition = tuple[str, str, Any]
 """A field, an operator and its operand."""
@@ -26,7 +29,11 @@ LIST_OPERATORS: Final = ("$in", "$nin")
 CONTAINS: Final = "$contains"
 EXISTS: Final = "$exists"
 OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, EXISTS, CONTAINS)
+BY_VALUE: Final = "$byValue"
+"""A query's condition on what text stands for; see `typed_text`. Its operand is a comparison or a
+list operator, the operands to compare in that way, and the operands to compare as they are."""
 _MISSING: Final = object()
+_NUMBERS: Final = (int, float, Decimal)
 _INVERTED_BYTES: Final = bytes(range(254, -1, -1)) + b"\0"
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 
@@ -63,11 +70,25 @@ def _decoded(data: bytes) -> Condition:
         field, name, operand = _decode_condition(data)
     except (msgspec.MsgspecError, RecursionError):
         raise ValueError("a condition is no JSON array of field, operator and operand") from None
-    if name not in OPERATORS:
+    if name == BY_VALUE:
+        _check_by_value(operand)
+    elif name not in OPERATORS:
         raise ValueError(f"a condition's operator is none of {', '.join(OPERATORS)}")
     if name in LIST_OPERATORS and not isinstance(operand, list):
         raise ValueError(f"{name} needs a list")
     return field, name, operand
+
+
+def _check_by_value(operand: Any) -> None:
+    match operand:
+        case [str(name), list(typed), list()] if all(map(_is_scalar, typed)):
+            if name in LIST_OPERATORS or (name in _COMPARISONS and len(typed) == 1):
+                return
+    raise ValueError(f"{BY_VALUE} needs an operator and two lists of operands")
+
+
+def _is_scalar(value: Any) -> bool:
+    return isinstance(value, (str, int, float))
 
 
 def compile_conditions(conditions: Iterable[Condition]) -> Filter:
@@ -103,7 +124,26 @@ def compile_test(name: str, operand: Any) -> Callable[[Any], bool]:
         return partial(operator.eq, bool(operand))
     if name == "$eq":
         return partial(operator.eq, operand)
+    if name == BY_VALUE:
+        return _compile_by_value(*operand)
     return partial(_evaluate_operator, name, operand)
+
+
+def _compile_by_value(name: str, typed: list[Any], plain: list[Any]) -> Callable[[Any], bool]:
+    operands = set(map(_exact, typed))
+    if name in _COMPARISONS:
+        (bound,) = operands
+        return lambda value: _evaluate_operator(name, bound, _exact(value))
+
+    def is_among(value: Any) -> bool:
+        return value in plain or (_is_scalar(value) and _exact(value) in operands)
+
+    return is_among if name == "$in" else lambda value: value is not None and not is_among(value)
+
+
+def _exact(value: Any) -> Any:
+    """A float counts as its digits, so that 0.1 equals "0.10"."""
+    return Decimal(repr(value)) if isinstance(value, float) else comparable(value)
 
 
 def as_fields(value: Any) -> Mapping[str, Any]:
@@ -117,13 +157,13 @@ def order_key(value: Any, descending: bool = False) -> tuple[Any, ...]:
     """Return what a field's value sorts by. None is last in both directions."""
     if value is None:
         return (2,)
-    is_text, comparable = _sort_key(value)
+    is_text, key = _sort_key(comparable(value))
     if not descending:
-        return int(is_text), comparable
+        return int(is_text), key
     if not is_text:
-        return 1, -comparable
+        return 1, key.copy_negate() if isinstance(key, Decimal) else -key  # A minus would round it.
     # UTF-8 has no byte 0xFF, so the final one puts a text after those that it begins.
-    return 0, comparable.encode(errors="surrogatepass").translate(_INVERTED_BYTES) + b"\xff"
+    return 0, key.encode(errors="surrogatepass").translate(_INVERTED_BYTES) + b"\xff"
 
 
 def field_at(value: Any, path: str, default: Any = None) -> Any:
@@ -155,14 +195,14 @@ def _evaluate_operator(name: str, operand: Any, value: Any) -> bool:
         return value is not None and value not in operand
     if value is None or operand is None:
         return False
-    if isinstance(operand, int | float):
+    if isinstance(operand, _NUMBERS):
         return bool(_COMPARISONS[name](_as_number(value), operand))
     return bool(_COMPARISONS[name](_sort_key(value), _sort_key(operand)))
 
 
-def _as_number(value: Any) -> float:
+def _as_number(value: Any) -> float | Decimal:
     """Convert as SQLite's CAST does: text counts as its leading number, or as 0."""
-    if isinstance(value, int | float):
+    if isinstance(value, _NUMBERS):
         return value
     match = _LEADING_NUMBER.match(value) if isinstance(value, str) else None
     return float(match[0]) if match else 0

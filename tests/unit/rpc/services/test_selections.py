@@ -466,6 +466,8 @@ async def test_an_invalid_selection_is_rejected(served):
         {"nearest": {"limit": 1}},
         {"delimiter": ""},
         {"delimiter": ":", "conditions": ['["a","$eq",1]']},
+        {"conditions": ['["a","$byValue",["$gt",[],["secret"]]]']},
+        {"conditions": ['["a","$byValue",["$in",[["secret"]],[]]]']},
         {"by_field": {"field": "x" * 2000}},
         {"by_field": {"field": "x"}, "after": {"value": "secret"}},
         {"newest": True, "after": {"value": '"secret"'}},
