@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 from statehouse.errors import RerunError
+from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.models import ABSENT, Attached, Grant
 from statehouse.testing import Server
 
@@ -236,6 +237,74 @@ def test_every_kind_of_write_is_compared(client):
     assert changes(rerun(client, decided, write)) == set()
     for key in WRITES:
         assert changes(rerun(client, decided, partial(write, changed=key))) == {("a", key)}
+
+
+def test_an_increment_keeps_the_expiry_that_the_key_had(client):
+    def count(tx, ttl=None):
+        tx.increment("a", "requests", ttl=ttl)
+
+    def restart(tx):
+        tx.put("a", "requests", 0, ttl=60)
+        count(tx)
+
+    first, second = commit(client, partial(count, ttl=3600)), commit(client, count)
+    third = commit(client, restart)
+    client.put("a", "requests", 0)
+
+    assert changes(rerun(client, second, count)) == set()
+    assert changes(rerun(client, third, restart)) == set()
+    assert changes(rerun(client, first, count)) == {("a", "requests")}
+    assert changes(rerun(client, second, partial(count, ttl=60))) == {("a", "requests")}
+
+
+@pytest.mark.parametrize(("before", "after"), [(3600, None), (3600, 3600), (None, None)])
+def test_writing_the_same_value_counts_if_it_moves_the_expiry(client, before, after):
+    def write(tx):
+        tx.put("a", "hold", 1, ttl=after)
+
+    client.put("a", "hold", 1, ttl=before)
+    idle = commit(client, lambda tx: tx.get("a", "hold"))
+    written = commit(client, write)
+
+    expected = {("a", "hold")} if before else set()
+    assert changes(rerun(client, written, lambda _: None)) == expected
+    assert changes(rerun(client, idle, write)) == expected
+
+
+def test_a_query_fails_the_run_and_is_named(client):
+    decided = client.put("a", "key", 1)
+    assert_refused(rerun(client, decided, lambda _: client.query("a", key="key")), "query")
+
+
+@pytest.mark.parametrize("is_rerun_first", [True, False])
+def test_a_rerun_and_a_live_task_share_no_read(server, client, is_rerun_first):
+    client.put("a", "limit", "old")
+    decided = commit(client, lambda tx: tx.get("a", "limit"))
+    client.put("a", "limit", "new")
+
+    async def main():
+        calls, started, turns = ConcurrentCalls(), asyncio.Event(), [asyncio.Event() for _ in "12"]
+
+        async def read_all(keys):
+            return [await aio.get("a", key) for key in keys]
+
+        async def read(turn):
+            await turns[turn].wait()
+            return await calls.read("get", "limit", read_all)
+
+        async def again(*_):
+            started.set()
+            return await read(not is_rerun_first)
+
+        async with AsyncStatehouse(server.url, namespace=client.namespace) as aio:
+            both = asyncio.gather(read(is_rerun_first), aio.rerun([decided], again))
+            await started.wait()
+            for turn in turns:
+                turn.set()
+            live, (run,) = await both
+        return live, run.result
+
+    assert asyncio.run(main()) == ("new", "old")
 
 
 def test_a_failed_function_or_condition_does_not_look_unchanged(client):

@@ -55,7 +55,10 @@ class Past(PastReads):
         if isinstance(request, bytes):
             request = state.GetRequest.FromString(request)
         elif others := {field.name for field, _ in request.ListFields()} - _PLAIN_FIELDS:
-            raise self.refuse(f"a read with {min(others)} is not supported")
+            raise self.refuse(
+                "the function made a read that has no answer for that time, such as a query"
+                f" ({name} with {min(others)})"
+            )
         if session.cluster_id != self.shared.cluster_id:
             await self._check_cluster(session)
         return await self._read(session, name, request, self._point(request))

@@ -27,7 +27,9 @@ class _Write(NamedTuple):
     """A key after a commit."""
 
     record: state.Record
-    ttl_us: int = 0
+    ttl_us: int | None = 0
+    """None if the key keeps the expiry that it had."""
+    is_increment: bool = False
 
 
 class Comparison:
@@ -56,7 +58,7 @@ class Comparison:
         for names in sorted(self._recorded.keys() | self._new.keys()):
             recorded = self._recorded.get(names) or await self._stored(names)
             new = self._new.get(names) or await self._stored(names)
-            if change := self._change(names[2], recorded, new):
+            if change := await self._change(names, recorded, new):
                 changes.append((names[:2], change))
         at = self._commit_ts
         return tuple(
@@ -64,23 +66,48 @@ class Comparison:
             for (namespace, agent_id), group in groupby(changes, lambda item: item[0])
         )
 
-    def _change(self, key: str, recorded: _Write, new: _Write) -> KeyChange | None:
-        if recorded.record.value == new.record.value and recorded.ttl_us == new.ttl_us:
+    async def _change(self, names: Names, recorded: _Write, new: _Write) -> KeyChange | None:
+        key, is_identical = names[2], recorded.record.value == new.record.value
+        if is_identical and await self._has_same_expiry(names, recorded, new):
             return None
         before, after = (
             decode.result_of(record, self._commit_ts, key) if record.exists else None
             for record in (recorded.record, new.record)
         )
-        if before is None or after is None or not same(before.value, after.value):
+        if is_identical or before is None or after is None or not same(before.value, after.value):
             return KeyChange(key, before, after)
-        is_same = (before.attachment, recorded.ttl_us) == (after.attachment, new.ttl_us)
-        return None if is_same else KeyChange(key, before, after)
+        is_same = before.attachment == after.attachment
+        if is_same and await self._has_same_expiry(names, recorded, new):
+            return None
+        return KeyChange(key, before, after)
+
+    async def _has_same_expiry(self, names: Names, recorded: _Write, new: _Write) -> bool:
+        if recorded.ttl_us == new.ttl_us or not new.record.exists:
+            return True
+        if recorded.is_increment and new.ttl_us is None:
+            # An increment's event has the TTL that it kept, as if it had set it.
+            return not recorded.ttl_us or recorded.ttl_us == await self._stored_ttl_us(names)
+        # Writing a value again without a TTL ends the expiry, if there was one.
+        return {recorded.ttl_us, new.ttl_us} == {0, None} and not await self._stored_ttl_us(names)
+
+    async def _stored_ttl_us(self, names: Names) -> int:
+        """Return the TTL that a key had just before the commit, or 0."""
+        if not (await self._stored(names)).record.exists:
+            return 0
+        namespace, agent_id, key = names
+        request = state.GetManyRequest(
+            namespace=namespace, agent_id=agent_id, keys=[key], with_ttl=True
+        )
+        request.at.commit_ts = self._past.at
+        with self._past.real_calls():
+            response = await self._session.unary("GetMany", request)
+        return int(response.records[0].ttl_us)
 
     async def _stored(self, names: Names) -> _Write:
         """Return a key as it was just before the commit."""
         past = self._past
         if names not in self._system_keys:
-            return _Write(await past.stored(self._session, names, past.at))
+            return _Write(await past.stored(self._session, names, past.at), ttl_us=None)
         if names[2] != ATTRIBUTES_KEY:
             return _Write(state.Record())
         request = state.GetAttributesRequest(namespace=names[0], agent_id=names[1])
@@ -115,7 +142,9 @@ class Comparison:
         if written.HasField("system_change"):
             self._add_system_change(self._recorded, written)
             return
-        self._recorded[names_of(written)] = _write_of(written, written.version)
+        write = _write_of(written, written.version)
+        is_increment = written.action == state.ACTION_ADD
+        self._recorded[names_of(written)] = write._replace(is_increment=is_increment)
         if written.action == state.ACTION_APPEND:
             prefix = written.namespace, written.agent_id, written.key[:-_APPEND_SUFFIX_CHARS]
             self._appended.setdefault(prefix, []).append(written.key)
@@ -141,7 +170,10 @@ class Comparison:
                 raise NotAnIntegerError(f"{label_of(names)} is not an integer")
             operation.value.json = b"%d" % (count + int(operation.value.json))
         recorded = self._recorded.get(names)
-        self._new[names] = _write_of(operation, recorded.record.version if recorded else 0)
+        write = _write_of(operation, recorded.record.version if recorded else 0)
+        if operation.action == state.ACTION_ADD and not operation.ttl_us:
+            write = write._replace(ttl_us=self._new[names].ttl_us if names in self._new else None)
+        self._new[names] = write
 
     def _add_system_change(self, writes: dict[Names, _Write], operation: Any) -> None:
         change = operation.system_change
