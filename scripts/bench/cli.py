@@ -95,7 +95,7 @@ def _commit(text: str) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     sections = [
-        f"  {name:<16}{summary}{' (optional)' if name in OPTIONAL else ''}"
+        f"  {name:<18}{summary}{' (optional)' if name in OPTIONAL else ''}"
         for name, summary in SECTIONS.items()
     ]
     parser = argparse.ArgumentParser(

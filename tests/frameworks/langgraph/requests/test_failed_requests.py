@@ -9,6 +9,7 @@ import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
+import aiohttp
 import httpx
 import pytest
 import requests
@@ -73,8 +74,6 @@ def with_urllib(url, token):
 
 
 def with_aiohttp(url, token):
-    aiohttp = pytest.importorskip("aiohttp")
-
     async def post():
         async with aiohttp.ClientSession(raise_for_status=True) as session:
             response = await session.post(url, headers={"X-Key": token}, data=KEY)
