@@ -156,6 +156,7 @@ def keys_of_a_removed_agent(store, size):
 def expiring_keys(store, size):
     for key in many_keys(size):
         store.commit(write(key, VALUE, ttl_us=HOUR_US))
+    store.change(Fork("a", store.last), "heir")
 
 
 @history
