@@ -173,6 +173,7 @@ def test_conditions_that_the_node_does_not_take_are_tested_too(client):
         ({"key": ""}, "key is empty"),
         ({"descending": True}, "needs order_by"),
         ({"order_by": ["a", "b"]}, "order_by is"),
+        ({"order_by": "-amount"}, "pass descending"),
         ({"at": "start"}, "belongs to one agent"),
         ({"limit": -1}, "limit"),
         ({"cursor": "17"}, "pass the cursor of a record"),
@@ -181,6 +182,12 @@ def test_conditions_that_the_node_does_not_take_are_tested_too(client):
 def test_a_mistake_is_named(client, options, message):
     with pytest.raises(InvalidRequestError, match=message):
         client.query("claim/", **options)
+
+
+def test_an_empty_object_is_a_value_to_compare_with(client):
+    client.put("cart/1", "cart", {"items": {}})
+    client.put("cart/2", "cart", {"items": {"tea": 1}})
+    assert [row.agent_id for row in client.query("cart/", where={"items": {}})] == ["cart/1"]
 
 
 def test_a_cursor_of_another_order_is_refused(client):

@@ -104,6 +104,10 @@ def _request(query: Query, **fields: Any) -> state.ScanRequest:
 
 def _filter(query: Query) -> selection.Filter:
     conditions = conditions_of(query.where, _as_list)
+    # A store's filter takes `{}` for no condition, as LangGraph does. Here it is a value.
+    conditions += [
+        (field, "$eq", {}) for field, value in (query.where or {}).items() if value == {}
+    ]
     for field, name, operand in conditions:
         if field in _LOGICAL_OPERATORS:
             raise InvalidRequestError(
@@ -155,6 +159,8 @@ def _field_order(order: Order) -> state.FieldOrder | None:
         raise InvalidRequestError(f"descending is {order.descending!r:.60}; pass True or False")
     if order.field is not None:
         field = requests.checked_name(order.field, "order_by")
+        if field.startswith("-"):
+            raise InvalidRequestError(f"order_by is {field!r:.60}; drop the -, and pass descending")
         return state.FieldOrder(field=field, descending=order.descending)
     if order.descending:
         raise InvalidRequestError("descending needs order_by")
