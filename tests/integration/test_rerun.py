@@ -493,7 +493,12 @@ def test_a_user_reruns_what_is_readable_and_sees_no_other_refusal(tmp_path):
         partly = [
             commit(admin, read_and_write(*a)) for a in (("closed", "open"), ("open", "closed"))
         ]
+        searched = commit(admin, lambda tx: (read("open")(tx), tx.search("closed", "fraud")))
+        cluster.create_user("reader", Grant.on("default/*", "read"))
+        with cluster.client("reader") as reader:
+            assert reader.impact("open", "limit").readers[-1].commit_ts == searched
         with cluster.client("auditor") as auditor:
+            assert rerun(auditor, searched, read("open")).event is None
             readers = [event.commit_ts for event in auditor.impact("open", "limit").readers]
             assert readers == [refusal, partly[1]]
             runs = auditor.rerun(range(1, partly[1] + 1), lambda tx, _: read("open")(tx))

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
+from statehouse._shared import markers
 
 from statehouse_server.core import system_records
 from statehouse_server.core.model import (
@@ -159,7 +160,9 @@ def agent_writes(body: EventBody) -> list[int]:
     ]
 
 
-def is_readable_refusal(body: EventBody, may_read: Callable[[str, str], bool]) -> bool:
+def is_readable_refusal(
+    body: EventBody, metadata: Metadata, may_read: Callable[[str, str], bool]
+) -> bool:
     """Whether a commit changed no key, and a caller may read every agent that it involves.
 
     No written key makes such a commit visible, so it belongs to those who may see its inputs.
@@ -180,6 +183,8 @@ def is_readable_refusal(body: EventBody, may_read: Callable[[str, str], bool]) -
         return not body.operations and may_read("", "")
     agents = {(row.namespace, row.agent_id) for row in reads}
     agents.update((row.namespace, row.agent_id) for row in written)
+    if markers.SEARCHED_AT in dict(metadata.extra):
+        agents = {(namespace, "") for namespace, _ in agents}  # It may have searched any of them.
     return all(may_read(*agent) for agent in agents)
 
 
