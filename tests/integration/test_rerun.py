@@ -479,6 +479,21 @@ def test_bad_arguments_are_rejected(client):
             client.rerun(commits, len, replace=replace)
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_clients_read_of_a_hit_is_unrecorded_if_the_key_changed_after_the_search(
+    client, is_changed
+):
+    def decide(tx, meanwhile=lambda: None):
+        tx.search("notes", "tea")
+        meanwhile()
+        tx.put("order", "drink", client.get("notes", "taste"))
+
+    client.put("notes", "taste", "green tea")
+    change = "taste" if is_changed else "other"
+    made = commit(client, lambda tx: decide(tx, lambda: client.put("notes", change, "black tea")))
+    assert rerun(client, made, decide).unrecorded == (("notes/taste",) if is_changed else ())
+
+
 def test_a_user_reruns_what_is_readable_and_sees_no_other_refusal(tmp_path):
     def read(*agents):
         return lambda tx: [tx.get(agent, "limit") for agent in agents]

@@ -143,7 +143,15 @@ class PastReads:
         if any(read.version != reads[0].version for read in reads):
             raise self.refuse(f"it saw several versions of {label_of(names)}, in an unknown order")
         if reads:
-            return await self.version(session, reads[0])
+            record = await self.version(session, reads[0])
+            # A search's hit does not show when a client read that key.
+            is_only_hit = all(read.rank for read in reads)
+            if (
+                is_only_hit
+                and (await self.stored(session, names, self.at)).version != record.version
+            ):
+                self.note_unrecorded(label_of(names))
+            return record
         if not names[2].startswith(EFFECTS):
             self.note_unrecorded(label_of(names))
         return await self.stored(session, names, self.at)
