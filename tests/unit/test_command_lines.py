@@ -24,6 +24,7 @@ MAY_BE_EMPTY = {
     "statehousectl find": {"--prefix", "--cursor"},
     "statehousectl keys": {"--prefix", "--after", "--delimiter"},
     "statehousectl memory list": {"path", "--prefix", "--after"},
+    "statehousectl query": {"agent_prefix", "--key-prefix", "--cursor"},
     "statehousectl replay": {"agent", "--run", "--prefix"},
     "statehousectl search": {"query", "--prefix"},
     "statehousectl tail": {"agent", "--prefix"},

@@ -51,7 +51,10 @@ def query(
     count: bool,
     **wanted: Any,
 ) -> None:
-    """List the records of all agents whose ids begin with AGENT_PREFIX, by their fields."""
+    """List records across agents, by their fields.
+
+    It covers the agents whose ids begin with AGENT_PREFIX.
+    """
     if count:
         if order_by or descending or limit or cursor:
             raise click.UsageError("--count takes no --order-by, --descending, --limit or --cursor")

@@ -43,7 +43,7 @@ def test_fork_cost_is_independent_of_the_parents_size():
     assert len(costs) == 1
     (reads, puts, deletes) = costs.pop()
     assert reads <= 13
-    assert puts <= 14
+    assert puts <= 16  # Two of them store and schedule the job that starts its TTLs.
     assert deletes == 0
 
 

@@ -10,7 +10,6 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from statehouse import Get, Scan
-from statehouse._bridge import current_rerun
 from statehouse.errors import UnavailableError
 
 Item = TypeVar("Item")
@@ -106,6 +105,8 @@ class ConcurrentCalls:
             read_all: Returns one result per request. It must be safe to repeat: if it fails, each
                 caller repeats its own request, and so gets only its own error.
         """
+        from statehouse._bridge import current_rerun  # Slow to import, and help needs this module.
+
         # The task reads as its first caller does, which in a rerun is in the past.
         unsent_key = asyncio.get_running_loop(), (key, current_rerun())
         shared_read = self._unsent_reads.get(unsent_key)
