@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING
 from statehouse._shared.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from statehouse._async.client import AsyncClaim, AsyncStatehouse
-    from statehouse._async.leases import AsyncLease
-    from statehouse._async.subscription import AsyncSubscription
-    from statehouse._async.transaction import AsyncTransaction
-    from statehouse._search.embedder import Embedder
-    from statehouse._sync.client import Claim, Statehouse
-    from statehouse._sync.leases import Lease
-    from statehouse._sync.subscription import Subscription
-    from statehouse._sync.transaction import Transaction
+    from statehouse._client.aio.client import AsyncClaim, AsyncStatehouse
+    from statehouse._client.aio.leases import AsyncLease
+    from statehouse._client.aio.subscription import AsyncSubscription
+    from statehouse._client.aio.transaction import AsyncTransaction
+    from statehouse._client.algorithms.search.embedder import Embedder
+    from statehouse._client.algorithms.verify import check_events
+    from statehouse._client.blocking.client import Claim, Statehouse
+    from statehouse._client.blocking.leases import Lease
+    from statehouse._client.blocking.subscription import Subscription
+    from statehouse._client.blocking.transaction import Transaction
     from statehouse._values.converter import convert, register_type
-    from statehouse._verify import check_events
     from statehouse.errors import (
         AlreadyCommittedError,
         ConflictError,
@@ -99,16 +99,16 @@ if not TYPE_CHECKING:
         "models.state",
         "models.history",
         "models.events",
-        "_search.embedder",
-        "_verify",
-        "_sync.client",
-        "_sync.leases",
-        "_sync.subscription",
-        "_sync.transaction",
-        "_async.client",
-        "_async.leases",
-        "_async.subscription",
-        "_async.transaction",
+        "_client.algorithms.search.embedder",
+        "_client.algorithms.verify",
+        "_client.blocking.client",
+        "_client.blocking.leases",
+        "_client.blocking.subscription",
+        "_client.blocking.transaction",
+        "_client.aio.client",
+        "_client.aio.leases",
+        "_client.aio.subscription",
+        "_client.aio.transaction",
     )
 
     def __getattr__(name: str) -> object:

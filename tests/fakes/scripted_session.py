@@ -8,8 +8,8 @@ and sleeps take no time.
 from collections import defaultdict, deque
 from contextlib import suppress
 
-from statehouse._session.session import METHODS, Session
-from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._client.session.session import METHODS, Session
+from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse_proto.v2 import cluster_pb2 as cluster
 

@@ -13,7 +13,7 @@ import warnings
 from contextlib import suppress
 from itertools import count
 
-from statehouse._session.drivers import run_inline
+from statehouse._client.session.drivers import run_inline
 from statehouse.errors import EffectFailedError, EffectUnknownError
 from statehouse.limits import PART_BYTES_MAX
 
@@ -236,7 +236,7 @@ TABLE = {
 
 PURE_MODULES = (
     "statehouse._values.",
-    "statehouse._wire.",
+    "statehouse._client.wire.",
     "statehouse.conversations._decoding.",
     "statehouse.conversations._formats.",
     "statehouse.integrations.langgraph._decoder.",

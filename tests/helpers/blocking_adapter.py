@@ -10,9 +10,9 @@ import inspect
 import threading
 from collections.abc import AsyncGenerator
 
-from statehouse._async.client import AsyncStatehouse
-from statehouse._async.group import AsyncGroup
-from statehouse._async.subscription import AsyncSubscription
+from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.aio.group import AsyncGroup
+from statehouse._client.aio.subscription import AsyncSubscription
 
 CALL_TIMEOUT_S = 120
 WRAPPED_TYPES = (AsyncStatehouse, AsyncSubscription)

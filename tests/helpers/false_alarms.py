@@ -3,7 +3,7 @@
 import time
 from collections.abc import Collection, Iterable, Sequence
 
-from statehouse._problems import Survey, find_problems
+from statehouse._client.algorithms.problems import Survey, find_problems
 from statehouse.models.cluster import NodeStatus
 
 FILES_GONE = "Files are gone"

@@ -7,9 +7,9 @@ from collections import deque
 
 import grpc
 import pytest
-from statehouse._transport.fast_path import dialer
-from statehouse._transport.fast_path.blocking import BlockingDialer
-from statehouse._transport.fast_path.connection import Connection, error_of
+from statehouse._client.transport.fast_path import dialer
+from statehouse._client.transport.fast_path.blocking import BlockingDialer
+from statehouse._client.transport.fast_path.connection import Connection, error_of
 from statehouse_proto import frames
 
 

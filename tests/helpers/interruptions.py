@@ -4,8 +4,8 @@ from contextlib import contextmanager
 from itertools import count
 from unittest.mock import patch
 
-from statehouse._session.drivers import BlockingSession
-from statehouse._session.session import Session
+from statehouse._client.session.drivers import BlockingSession
+from statehouse._client.session.session import Session
 
 from statehouse import UnavailableError
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from statehouse._transport.channel import ChannelPool
+from statehouse._client.transport.channel import ChannelPool
 
 
 @dataclass

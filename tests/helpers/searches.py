@@ -1,6 +1,6 @@
 """Makes a test's searches use the client's index."""
 
-from statehouse._calls import search
+from statehouse._client.calls.search import search
 
 
 def search_with_an_index(monkeypatch):

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from statehouse._problems import Survey
+from statehouse._client.algorithms.problems import Survey
 from statehouse.models.cluster import Member, NodeStatus
 
 GIB = 2**30

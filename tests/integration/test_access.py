@@ -13,10 +13,10 @@ import grpc
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.graph import START, MessagesState, StateGraph
-from statehouse._session.endpoints import Endpoints
-from statehouse._transport import channel
+from statehouse._client.session.endpoints import Endpoints
+from statehouse._client.transport import channel
 from statehouse._values.formatting import format_ts
-from statehouse.cli import expire
+from statehouse.cli.commands import expire
 from statehouse.cli.main import run
 from statehouse.errors import NotAuthenticatedError, OverloadedError
 from statehouse.integrations.chat import Chat

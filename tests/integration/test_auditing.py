@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 from statehouse._shared import x509
-from statehouse.cli import history_file
+from statehouse.cli.common import history_file
 from statehouse.cli.main import run
 from statehouse.models import Attached
 from statehouse.models.attributes import ATTRIBUTES_KEY

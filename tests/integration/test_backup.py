@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from statehouse._session import session
+from statehouse._client.session import session
 from statehouse.errors import HistoryReplacedError, MixedClustersError
 
 from statehouse import Statehouse, TransactionAbortedError

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.errors import InvalidRequestError
 from statehouse_proto.v2 import state_pb2
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from statehouse._verify import check_events
-from statehouse.cli import history_file
+from statehouse._client.algorithms.verify import check_events
+from statehouse.cli.common import history_file
 from statehouse_server.core import keys
 from statehouse_server.storage.database import Database
 

@@ -3,7 +3,7 @@
 from unittest.mock import patch
 
 import pytest
-from statehouse._calls import rule_crossings
+from statehouse._client.calls import rule_crossings
 from statehouse.cli.main import run
 from statehouse.models import RetentionRule
 

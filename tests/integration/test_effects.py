@@ -14,7 +14,7 @@ from functools import partial
 from threading import Event
 
 import pytest
-from statehouse._calls import leases
+from statehouse._client.calls import leases
 from statehouse.errors import (
     EffectFailedError,
     EffectNotRecordedError,

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from statehouse._transport.local import reopening
+from statehouse._client.transport.local import reopening
 from statehouse.integrations.chat import AsyncChat, Chat
 
 from statehouse import AsyncStatehouse, Statehouse

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from statehouse._calls import reads
+from statehouse._client.calls import reads
 from statehouse.errors import MergeConflictError
 from statehouse.integrations.chat import Chat
 from statehouse.limits import PART_BYTES_MAX

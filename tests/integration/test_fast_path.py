@@ -8,10 +8,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse._transport import channel as channel_module
-from statehouse._transport import framing
-from statehouse._transport.fast_path import dialer
-from statehouse._transport.fast_path.dialer import CALLS_BEFORE_DIAL, Dialer
+from statehouse._client.transport import channel as channel_module
+from statehouse._client.transport import framing
+from statehouse._client.transport.fast_path import dialer
+from statehouse._client.transport.fast_path.dialer import CALLS_BEFORE_DIAL, Dialer
 from statehouse.testing import LocalCluster
 from statehouse_proto import fast_path, frames
 

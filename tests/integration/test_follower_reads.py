@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import grpc
 import pytest
-from statehouse._session import endpoints
+from statehouse._client.session import endpoints
 from statehouse.errors import NotAuthenticatedError
 from statehouse.gateway.database import Database
 from statehouse_proto.services import STATE_SERVICE

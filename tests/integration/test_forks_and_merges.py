@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from statehouse._calls import reads
+from statehouse._client.calls import reads
 from statehouse.errors import (
     AgentExistsError,
     AgentNotFoundError,

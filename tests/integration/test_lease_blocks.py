@@ -200,7 +200,7 @@ def test_a_lost_block_is_fenced_again_after_a_new_acquisition_inside_it(client, 
 FORKING_PROGRAM = """
 import multiprocessing, sys
 from statehouse import Statehouse
-from statehouse._calls import outside_reads
+from statehouse._client.calls.transactions import outside_reads
 
 def work():
     assert not outside_reads.blocks.get()

@@ -3,7 +3,7 @@
 import threading
 
 import pytest
-from statehouse._calls import leases
+from statehouse._client.calls import leases
 
 from statehouse import Statehouse, StatehouseError
 

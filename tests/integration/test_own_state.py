@@ -1,7 +1,7 @@
 """A transaction and a chat step read their own state, and never an object that they gave out."""
 
 import pytest
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.integrations.chat import Chat
 
 from statehouse import ConflictError, Get

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 import pytest
-from statehouse._calls import undo
+from statehouse._client.calls import undo
 
 from statehouse import ConflictError, InvalidRequestError, Statehouse, TooLargeError
 from tests.helpers.waiting import eventually

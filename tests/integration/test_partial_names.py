@@ -2,7 +2,7 @@
 
 import pytest
 from click.testing import CliRunner
-from statehouse._calls import erasure
+from statehouse._client.calls import erasure
 from statehouse.cli.main import cli
 from statehouse.errors import MergeConflictError
 

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 from pydantic import create_model
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.errors import ProtocolError, TypeMismatchError
 from statehouse.models import Grant, Preview
 from statehouse_proto.v2 import state_pb2

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from statehouse._toolkit.batching import ConcurrentCalls
 from statehouse.errors import RerunError
-from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.models import ABSENT, Attached, Grant
 from statehouse.testing import Server
 

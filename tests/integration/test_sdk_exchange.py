@@ -4,8 +4,8 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from statehouse._session.session import Session
-from statehouse._transport import framing
+from statehouse._client.session.session import Session
+from statehouse._client.transport import framing
 from statehouse.testing import LocalCluster
 
 from statehouse import ConflictError, Get, Statehouse, TooLargeError, TransactionError
@@ -176,7 +176,7 @@ def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, mon
 def test_status_is_called_only_if_the_members_differ(
     cluster: LocalCluster, agent_id: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 0.0)
+    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 0.0)
     calls, call = [], Session.call
     monkeypatch.setattr(Session, "call", lambda *args: calls.append(args[1]) or call(*args))
     with Statehouse(cluster.endpoints) as client:

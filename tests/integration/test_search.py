@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from statehouse._calls import reads, search_index
-from statehouse._calls import search as search_calls
+from statehouse._client.calls import reads
+from statehouse._client.calls.search import search as search_calls
+from statehouse._client.calls.search import search_index
 from statehouse.errors import EmbeddingError, ManagedKeyError
 from statehouse.models import Ownership
 from statehouse_proto.v2 import state_pb2

@@ -5,7 +5,8 @@ from random import Random
 
 import numpy as np
 import pytest
-from statehouse._calls import search_index, selection
+from statehouse._client.calls import selection
+from statehouse._client.calls.search import search_index
 from statehouse.errors import PermissionDeniedError
 from statehouse.models import Grant
 

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from statehouse._calls import search_index
-from statehouse._search.index import Index
-from statehouse._session.session import Session
+from statehouse._client.algorithms.search.index import Index
+from statehouse._client.calls.search import search_index
+from statehouse._client.session.session import Session
 from statehouse.errors import DeadlineExceededError
 from statehouse_proto.v2 import state_pb2
 

@@ -108,7 +108,9 @@ def test_a_handlers_timeout_error_reaches_the_caller(cluster, agent_id, tmp_path
 
 def test_calls_work_when_no_helper_can_be_started(cluster, agent_id, monkeypatch):
     """Python 3.12 starts no thread for an `atexit` function."""
-    monkeypatch.setattr("statehouse._transport.signal_safety.try_in_helper", lambda *_: False)
+    monkeypatch.setattr(
+        "statehouse._client.transport.signal_safety.try_in_helper", lambda *_: False
+    )
     with Statehouse(cluster.endpoints) as client:
         commit_ts = client.put(agent_id, "k", 1)
         assert [event.commit_ts for event in client.replay(agent_id)] == [commit_ts]

@@ -4,7 +4,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse._transport import channel
+from statehouse._client.transport import channel
 from statehouse.limits import PART_BYTES_MAX
 from statehouse.testing import LocalCluster
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 
 import pytest
-from statehouse._transport.fast_path.connection import Connection
+from statehouse._client.transport.fast_path.connection import Connection
 from statehouse.config import Credentials
 from statehouse.errors import OverloadedError
 from statehouse.models import Grant

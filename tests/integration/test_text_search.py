@@ -4,7 +4,7 @@ import asyncio
 import os
 
 import pytest
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.limits import PART_BYTES_MAX
 from statehouse.models import Attached
 from statehouse.testing import LocalCluster, Server

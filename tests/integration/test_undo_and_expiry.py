@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from statehouse._calls import ttl_changes
+from statehouse._client.calls import ttl_changes
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.helpers.commits import assert_nothing_written

@@ -33,8 +33,8 @@ def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[St
 
 @pytest.fixture
 def frequent_idle_moves(monkeypatch):
-    monkeypatch.setattr("statehouse._calls.subscription.FIRST_IDLE_MOVE_S", 0)
-    monkeypatch.setattr("statehouse._calls.subscription.IDLE_MOVE_INTERVAL_S", 0)
+    monkeypatch.setattr("statehouse._client.calls.subscription.FIRST_IDLE_MOVE_S", 0)
+    monkeypatch.setattr("statehouse._client.calls.subscription.IDLE_MOVE_INTERVAL_S", 0)
 
 
 class TestWatch:

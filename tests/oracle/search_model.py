@@ -18,8 +18,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 
-from statehouse._search.index import Index, Schema
-from statehouse._search.text import key_and_value
+from statehouse._client.algorithms.search.index import Index, Schema
+from statehouse._client.algorithms.search.text import key_and_value
 from statehouse._values import codec
 
 import statehouse as sdk

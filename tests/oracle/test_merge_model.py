@@ -6,7 +6,7 @@ from itertools import product
 from random import Random
 
 import pytest
-from statehouse._merge import steps as merge_steps
+from statehouse._client.algorithms.merge import steps as merge_steps
 from statehouse.errors import TrimmedError, UnrelatedAgentsError
 
 from statehouse import AsyncStatehouse

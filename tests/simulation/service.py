@@ -7,8 +7,8 @@ Messages are converted by the production code. This module reproduces only the o
 from collections.abc import Callable
 from typing import Any
 
-from statehouse._transport.failure import FailedAttempt
-from statehouse._transport.status_codes import rejection_from_details
+from statehouse._client.transport.failure import FailedAttempt
+from statehouse._client.transport.status_codes import rejection_from_details
 from statehouse_cluster.interfaces import NotLeaderError, Outcome, Role
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_proto.v2 import cluster_pb2 as cluster

@@ -13,10 +13,10 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from statehouse._calls.commit import PendingCommit
-from statehouse._session import ids, session
-from statehouse._transport import routes, status_codes
-from statehouse._transport.failure import FailedAttempt
+from statehouse._client.calls.transactions.commit import PendingCommit
+from statehouse._client.session import ids, session
+from statehouse._client.transport import routes, status_codes
+from statehouse._client.transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state

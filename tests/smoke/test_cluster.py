@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from statehouse._transport import channel
-from statehouse._transport.blocking_exchange import Exchange
+from statehouse._client.transport import channel
+from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse

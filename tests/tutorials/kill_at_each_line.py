@@ -15,8 +15,8 @@ from types import FrameType
 from typing import Any
 
 # Import once, before forking; each run creates its own client.
-import statehouse._sync.client
-import statehouse._transport.blocking_exchange
+import statehouse._client.blocking.client
+import statehouse._client.transport.blocking_exchange
 
 
 def main(script: str, namespace: str) -> None:
@@ -49,7 +49,7 @@ def _run_in_child(script: str, lines: int) -> int:
 
 def _kill_at(lines: int, script: str) -> None:
     remaining = lines
-    call_code = statehouse._transport.blocking_exchange.Exchange.call.__code__
+    call_code = statehouse._client.transport.blocking_exchange.Exchange.call.__code__
 
     def enter(frame: FrameType, _event: str, _argument: Any) -> Any:
         code = frame.f_code

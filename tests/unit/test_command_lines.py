@@ -225,10 +225,10 @@ def test_every_command_of_statehousectl_is_registered():
 
     registered = set(with_subcommands(pkgutil.resolve_name("statehouse.cli.main:cli")))
     unregistered = []
-    for module in pkgutil.iter_modules([str(ROOT / "sdk/statehouse/cli")]):
-        if module.name == "__main__":
+    for module in pkgutil.walk_packages([str(ROOT / "sdk/statehouse/cli")], "statehouse.cli."):
+        if module.name == "statehouse.cli.__main__":
             continue
-        for name, value in vars(pkgutil.resolve_name(f"statehouse.cli.{module.name}")).items():
+        for name, value in vars(pkgutil.resolve_name(module.name)).items():
             if isinstance(value, click.Command) and value not in registered:
                 unregistered.append(f"{module.name}:{name.replace('_', '-')}")
     assert unregistered == [], "add these to _SECTIONS in sdk/statehouse/cli/main.py"

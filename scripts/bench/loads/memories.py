@@ -14,8 +14,8 @@ from uuid import uuid4
 import psycopg
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.base import empty_checkpoint
-from statehouse.integrations.langgraph._format.store_layout import item_address
 from statehouse.integrations.langgraph._store.items import stored_form
+from statehouse.memories.store_layout import item_address
 
 from scripts.bench.loads.generators import run_all
 from scripts.bench.loads.langgraph import Backend, backend

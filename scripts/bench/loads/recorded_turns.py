@@ -15,10 +15,10 @@ from itertools import count, cycle
 from typing import Any, Final
 from unittest.mock import patch
 
-from statehouse._calls.commit import PendingCommit
-from statehouse._session.session import METHODS, Session
-from statehouse._transport.aio_exchange import AsyncExchange
-from statehouse._transport.framing import FIELDS
+from statehouse._client.calls.transactions.commit import PendingCommit
+from statehouse._client.session.session import METHODS, Session
+from statehouse._client.transport.aio_exchange import AsyncExchange
+from statehouse._client.transport.framing import FIELDS
 
 from scripts.bench.loads.generators import Window, closed_loop, open_loop
 from scripts.bench.loads.langgraph import MESSAGES_PER_TURN, MODEL_S, backend, connect

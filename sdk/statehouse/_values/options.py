@@ -4,7 +4,11 @@ import inspect
 import traceback
 from typing import Any, Final
 
-_PUBLIC_PACKAGES: Final = ("statehouse._async.", "statehouse._sync.", "statehouse.integrations.")
+_PUBLIC_PACKAGES: Final = (
+    "statehouse._client.aio.",
+    "statehouse._client.blocking.",
+    "statehouse.integrations.",
+)
 _PRECONDITION_ADVICE: Final = "; a precondition belongs to a transaction's write, such as tx.put()"
 _ADVICE: Final = {
     "namespace": "; use with_options(namespace=...)",

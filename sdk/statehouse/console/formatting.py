@@ -11,8 +11,8 @@ import msgspec
 from markupsafe import Markup, escape
 
 from statehouse import ReplayEvent
-from statehouse._text_matching import is_json_document
 from statehouse._values.formatting import span
+from statehouse._values.text_matching import is_json_document
 from statehouse.conversations import Placeholder
 from statehouse.conversations._threads.outline import Totals
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview

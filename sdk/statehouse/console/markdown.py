@@ -9,7 +9,7 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 from markupsafe import Markup
 
-from statehouse._text_matching import as_read
+from statehouse._values.text_matching import as_read
 from statehouse.console import budget
 from statehouse.console.content import content_address
 from statehouse.console.formatting import TEXT_LENGTH_MAX

@@ -19,8 +19,8 @@ from statehouse import (
     StateResult,
     conversations,
 )
-from statehouse._bridge import run_in_worker
-from statehouse._session.downloads import without_large_previews
+from statehouse._client.session.downloads import without_large_previews
+from statehouse._toolkit.views import run_in_worker
 from statehouse.console import timeline
 from statehouse.console.readable_agents import MAX_CHARACTER, ReadableAgents
 from statehouse.console.timeline import Timeline

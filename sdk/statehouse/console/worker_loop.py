@@ -1,6 +1,6 @@
 """Runs the coroutines of one trace in a thread, so that they cannot stall the console.
 
-A page that decodes uses `_bridge.run_in_worker`, which gives each call a thread. But the calls of a
+A page that decodes uses `run_in_worker`, which gives each call a thread. But the calls of a
 trace overlap, and share a cache without locks. So they share one thread, with its own event loop.
 """
 

@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.tagging import as_label
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.forgetting._access.request import AccessRequest, about_a_copy
 from statehouse.forgetting._customer.model import Request
@@ -21,7 +21,7 @@ from statehouse.forgetting._results import (
     Report,
     public_report,
 )
-from statehouse.integrations.langgraph._format import store_layout
+from statehouse.memories import store_layout
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

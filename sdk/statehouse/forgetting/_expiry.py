@@ -27,14 +27,14 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import wait_for_earlier_erasures
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._shared.markers import EXPIRES_DELETED
 from statehouse._shared.name_boundary import cuts
+from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
+from statehouse._toolkit.calls import wait_for_earlier_erasures
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
-from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.errors import (
     AgentNotFoundError,
@@ -69,7 +69,7 @@ SpareReason = Literal[
     "missing-metadata",
     "own-keys",
 ]
-"""Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
+"""Why a thread that is listed as idle stays. `cli/commands/expire.py` has a sentence for each."""
 
 _PAGE_SIZE: Final = 500
 _BATCH_SIZE: Final = 200

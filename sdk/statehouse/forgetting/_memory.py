@@ -4,8 +4,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import examine_erasure
-from statehouse.conversations.clients import for_both_clients
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.calls import examine_erasure
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
 from statehouse.forgetting._customer.erasing import erase_versions

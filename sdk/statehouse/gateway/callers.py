@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError
-from statehouse._transport.token_screen import TokenScreen
+from statehouse._client.transport.token_screen import TokenScreen
 from statehouse.errors import HistoryReplacedError, NotAuthenticatedError, OverloadedError
 from statehouse.gateway.call import Caller
 from statehouse.gateway.errors import cause_of

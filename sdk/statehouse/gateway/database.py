@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, config
-from statehouse._transport import probes
-from statehouse._transport.token_screen import TokenScreen
+from statehouse._client.transport import probes
+from statehouse._client.transport.token_screen import TokenScreen
 from statehouse._values.options import OMITTED
 from statehouse.errors import HistoryReplacedError
 from statehouse.gateway.callers import Callers, is_token

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from statehouse import InvalidRequestError
+from statehouse._client.transport import certificate_problems
 from statehouse._shared import text_files
-from statehouse._transport import certificate_problems
 
 
 class ServingCertificate:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from statehouse import AsyncTransaction, ConflictError
 from statehouse._shared.extras import requires_extra
+from statehouse._toolkit.batching import OPERATIONS_MAX
 from statehouse._values.layouts import check_layout
 from statehouse.conversations._decoding.tagging import (
     LAYOUT,
@@ -24,7 +25,6 @@ from statehouse.conversations._decoding.tagging import (
     Labels,
     user_attributes,
 )
-from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure

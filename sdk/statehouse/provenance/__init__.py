@@ -5,7 +5,7 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 you pass.
 """
 
-from statehouse.provenance._repair.committing import RepairResult
+from statehouse.memories.committing import RepairResult
 from statehouse.provenance._repair.remaining import Remaining, RemainingThread, find_remaining
 from statehouse.provenance._repair.repair import (
     Change,

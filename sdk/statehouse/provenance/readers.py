@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from statehouse.conversations.clients import for_both_clients
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.progress import ignore_progress
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read
 from statehouse.provenance._history.gaps import Gaps
@@ -14,7 +15,6 @@ from statehouse.provenance._history.thread_cache import ThreadCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn
 from statehouse.provenance._history.versions import event_at, read_values, versions_written_by
 from statehouse.provenance.model import MemoryVersion
-from statehouse.provenance.progress import ignore_progress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

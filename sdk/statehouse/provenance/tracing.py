@@ -35,10 +35,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.progress import StageProgress, ignore_progress
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn
@@ -81,7 +82,6 @@ from statehouse.provenance._walk.trimming import note_trimmed_history
 from statehouse.provenance._walk.unread import with_unread_threads
 from statehouse.provenance._walk.walk import Walk
 from statehouse.provenance.model import TextOrigin, Trace
-from statehouse.provenance.progress import StageProgress, ignore_progress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

@@ -22,9 +22,9 @@ from typing import Final, Self
 
 from statehouse_platform.files import lock
 
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.wire.requests import checked_wait_s
 from statehouse._shared.extras import require_server
-from statehouse._sync.client import Statehouse
-from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError
 from statehouse.testing.node import PROBE_TIMEOUT_S, QUIET_WAIT_S, Node, NodeReport
 from statehouse.testing.processes import ClusterError, free_base_port

@@ -13,8 +13,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from statehouse._sync.client import Statehouse
-from statehouse._wire.requests import checked_wait_s
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError
 from statehouse.models.cluster import NodeStatus
 from statehouse.testing import processes

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 if TYPE_CHECKING:
-    from statehouse._sync.client import Statehouse
+    from statehouse._client.blocking.client import Statehouse
     from statehouse.testing.server import Server
 
 
@@ -43,7 +43,7 @@ def _statehouse_guard(
     request: pytest.FixtureRequest,
 ) -> Iterator[None]:
     """Fail the test at a call to the database that `Statehouse()` has meant so far."""
-    from statehouse._session.session import Session
+    from statehouse._client.session.session import Session
 
     real = (_statehouse_first_endpoints | _endpoints_in_environment()) - {statehouse_server.url}
     refusals = []

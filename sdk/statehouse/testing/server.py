@@ -15,7 +15,7 @@ from statehouse._shared.extras import require_server
 from statehouse.testing.processes import DAEMON, HOST, ClusterError, clean_environment
 
 if TYPE_CHECKING:
-    from statehouse._sync.client import Statehouse
+    from statehouse._client.blocking.client import Statehouse
 
 
 START_TIMEOUT_S: Final = 60.0
@@ -69,7 +69,7 @@ class Server:
             )
             try:
                 # Overlap the client's slow import with the node's startup.
-                import_module("statehouse._sync.client")
+                import_module("statehouse._client.blocking.client")
                 self.url = self._address(log)
             except BaseException:
                 self.stop()
@@ -96,7 +96,7 @@ class Server:
         Returns:
             A new client, which the caller must close.
         """
-        from statehouse._sync.client import Statehouse
+        from statehouse._client.blocking.client import Statehouse
 
         return Statehouse(self.url, namespace, timeout, credentials="")
 

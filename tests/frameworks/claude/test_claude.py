@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from claude_agent_sdk import InMemorySessionStore
 from claude_agent_sdk.testing import run_session_store_conformance
-from statehouse._calls import uploads
+from statehouse._client.calls.transactions import uploads
 from statehouse.integrations.claude import StatehouseSessionStore
 
 from statehouse import AsyncStatehouse, InvalidRequestError

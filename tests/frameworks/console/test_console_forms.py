@@ -18,7 +18,7 @@ from statehouse.console import app, forms
 from statehouse.console.pages import changes, memories, trace_repair
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.provenance._repair.period import plan_period_revert
+from statehouse.memories.period_revert import plan_period_revert
 
 from statehouse import Statehouse, ThreadDeletedError
 from tests.helpers.commits import assert_nothing_written

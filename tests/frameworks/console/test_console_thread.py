@@ -17,6 +17,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from starlette.requests import Request
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.cli.main import run
 from statehouse.console import totals
 from statehouse.console.app import PAGES
@@ -31,10 +32,9 @@ from statehouse.conversations._threads.text_search import (
     search_thread,
 )
 from statehouse.conversations._threads.threads import scan_threads
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Message
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import item_address
+from statehouse.memories.store_layout import item_address
 from statehouse.models import Grant
 from statehouse.testing import Server
 

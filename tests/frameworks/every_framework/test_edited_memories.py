@@ -10,8 +10,8 @@ from statehouse.cli.main import cli
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.google_adk import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import item_address
 from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.memories.store_layout import item_address
 
 from statehouse import AsyncStatehouse, Embedder, Statehouse
 from tests.helpers.embeddings import DIMS, bag_of_words

@@ -16,7 +16,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import interrupt
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.conversations import find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import _expiry
@@ -27,7 +27,7 @@ from statehouse.integrations._base.importing import erasures
 from statehouse.integrations._base.migration import Migration, RefusedError
 from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import current
+from statehouse.integrations.langgraph._saver.writing import current
 from statehouse.integrations.langgraph._transfer.importer.procedure import import_all
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter

@@ -22,7 +22,7 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from starlette.requests import Request as HttpRequest
-from statehouse._calls import erasure, text_search
+from statehouse._client.calls import erasure, text_search
 from statehouse.cli.main import run
 from statehouse.console.pages import forget as forget_page
 from statehouse.console.request_context import Console, RequestContext
@@ -35,7 +35,8 @@ from statehouse.forgetting._customer.procedure import forget, preview
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._saver import retagging
+from statehouse.integrations.langgraph._saver.deleting import retagging
+from statehouse.memories import editing
 from statehouse.models import Grant
 from statehouse.testing import LocalCluster
 from statehouse_server.node import clock_jumps, retention
@@ -48,7 +49,6 @@ from statehouse import (
     StatehouseError,
     TransactionAbortedError,
 )
-from statehouse import _memories as memories
 from tests.frameworks.support.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.markers import contains_marker, random_letters
@@ -1018,9 +1018,9 @@ def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
             assert "you may not read every agent" in report.problems[-1]
             assert "hidden" not in json.dumps([report.to_dict(), report.problems])
 
-            repair = memories.plan_edit(ada, ("store/memories", "u1/:note"), {"text": "new"})
+            repair = editing.plan_edit(ada, ("store/memories", "u1/:note"), {"text": "new"})
             with pytest.raises(TransactionAbortedError, match="ada may not write"):
-                memories.commit(ada, repair)
+                editing.commit(ada, repair)
             assert threads_in(admin) == ["hidden", "web-other"]
 
 
@@ -1051,7 +1051,7 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
         while (await client.retention.preview(versions=1)).versions:
             await asyncio.sleep(0.02)
         with pytest.raises(NotFoundError, match="removed by retention"):
-            await memories.plan_restore(client, ("store/memories", "u1/:note"))
+            await editing.plan_restore(client, ("store/memories", "u1/:note"))
         report = await forget_now(client, confirmed=["t", "memories/u1"])
         assert names(report, "erased") == ["memories/u1", "t"]
         assert not await client.tooling.attribute_history(agent_id="expired")

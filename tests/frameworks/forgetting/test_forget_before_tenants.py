@@ -132,7 +132,7 @@ def test_expire_spares_it(client):
 
 
 def test_expire_says_why_and_succeeds(url, client, monkeypatch):
-    monkeypatch.setattr("statehouse.cli.expire._cutoff", lambda *_: datetime.now(UTC))
+    monkeypatch.setattr("statehouse.cli.commands.expire._cutoff", lambda *_: datetime.now(UTC))
     say(client, "old", user_id="7")
     variables = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": client.namespace}
     arguments = ["expire", "--idle", "1h", "tenant=acme", "user_id=7", "--yes"]

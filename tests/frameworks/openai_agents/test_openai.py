@@ -7,7 +7,7 @@ import random
 import pytest
 from agents import SQLiteSession
 from agents.memory import Session, SessionSettings
-from statehouse._calls import uploads
+from statehouse._client.calls.transactions import uploads
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse

@@ -8,7 +8,7 @@ import pytest
 from langgraph.store.base import PutOp
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import item_address
+from statehouse.memories.store_layout import item_address
 from statehouse.testing import Server
 
 from statehouse import Statehouse

@@ -5,7 +5,7 @@ from contextlib import suppress
 from unittest.mock import ANY, patch
 
 from click.testing import CliRunner
-from statehouse.cli import dump
+from statehouse.cli.commands import dump
 from statehouse.cli.main import cli
 
 from statehouse import NotFoundError, StatehouseError

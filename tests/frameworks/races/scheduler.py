@@ -14,7 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 from unittest.mock import patch
 
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.errors import DeadlineExceededError, NoLeaderError
 
 from statehouse import OutcomeUnknownError, TransactionAbortedError

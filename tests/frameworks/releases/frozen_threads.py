@@ -20,7 +20,7 @@ from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._saver import current
+from statehouse.integrations.langgraph._saver.writing import current
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.mcp_server.memory import Memory
 

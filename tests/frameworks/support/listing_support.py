@@ -1,8 +1,8 @@
 """Helpers for the tests of the cost of listings."""
 
-from statehouse._calls import reads
-from statehouse._session.session import Session
-from statehouse._wire import decode
+from statehouse._client.calls import reads
+from statehouse._client.session.session import Session
+from statehouse._client.wire import decode
 
 SIZES = (35, 70)
 

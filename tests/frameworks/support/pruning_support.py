@@ -8,7 +8,7 @@ from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.chunks import split
-from statehouse.integrations.langgraph._saver.reader import read_channels
+from statehouse.integrations.langgraph._saver.loading.reader import read_channels
 from statehouse.integrations.langgraph._saver.records import RawCodec
 
 

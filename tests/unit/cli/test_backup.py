@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from statehouse._shared.backup_format import Reader, Writer
 from statehouse._shared.supported_levels import FEATURE_LEVEL
-from statehouse.cli import backup
+from statehouse.cli.commands import backup
 from statehouse.errors import UnavailableError
 from statehouse.testing import Server
 

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from statehouse._client.blocking.auth import Auth
+from statehouse._client.blocking.cluster import Cluster
 from statehouse._shared.ca import CertificateAuthority
 from statehouse._shared.x509 import not_after
-from statehouse._sync.auth import Auth
-from statehouse._sync.cluster import Cluster
 from statehouse.cli.main import cli
 from statehouse.errors import InvalidRequestError, UnavailableError
 from statehouse_cluster.network.certificates import NodeCertificates, handshake_in_memory
@@ -100,7 +100,7 @@ def test_certificates_do_not_outlive_the_ca(cert, tmp_path, monkeypatch):
     cert("init", "n1=10.0.0.1")
     assert "expire with the CA" not in cert("renew")
     monkeypatch.setattr(
-        "statehouse.cli.cert._now", lambda: datetime.now(UTC) + timedelta(days=3500)
+        "statehouse.cli.commands.cert._now", lambda: datetime.now(UTC) + timedelta(days=3500)
     )
     assert "expire with the CA on 20" in cert("renew")
     expiry_times = {
@@ -112,7 +112,7 @@ def test_certificates_do_not_outlive_the_ca(cert, tmp_path, monkeypatch):
 def test_an_expired_ca_issues_nothing_until_it_is_rotated(cert, monkeypatch):
     cert("init", "n1=10.0.0.1")
     monkeypatch.setattr(
-        "statehouse.cli.cert._now", lambda: datetime.now(UTC) + timedelta(days=4000)
+        "statehouse.cli.commands.cert._now", lambda: datetime.now(UTC) + timedelta(days=4000)
     )
     cert("renew", fails="replace the CA with `statehousectl cert rotate-ca`")
     cert("user", "ada", fails="no certificate was issued")

@@ -5,8 +5,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from statehouse.cli.cluster import show_status
-from statehouse.cli.settings import Settings
+from statehouse.cli.commands.cluster import show_status
+from statehouse.cli.common.settings import Settings
 from statehouse.errors import MembershipError, UnavailableError
 from statehouse.models.cluster import AddProgress, ClientLoad
 from statehouse.testing import Server
@@ -165,8 +165,8 @@ def cut_links(client, monkeypatch):
 
         monkeypatch.setattr(type(client.cluster), "status", status)
         monkeypatch.setattr(type(client.cluster), "commit_no_op", lambda _: 9)
-        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_POLL_S", 0)
-        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_S", 60 if for_calls else 0)
+        monkeypatch.setattr("statehouse.cli.commands.cluster._RECONNECT_POLL_S", 0)
+        monkeypatch.setattr("statehouse.cli.commands.cluster._RECONNECT_S", 60 if for_calls else 0)
 
     return cut_links
 
@@ -207,7 +207,7 @@ def n2_reports(client, monkeypatch):
 
         monkeypatch.setattr(type(client.cluster), "status", status)
         monkeypatch.setattr(type(client.cluster), "commit_no_op", lambda _: 9)
-        monkeypatch.setattr("statehouse.cli.cluster._RECONNECT_POLL_S", 0)
+        monkeypatch.setattr("statehouse.cli.commands.cluster._RECONNECT_POLL_S", 0)
 
     return n2_reports
 

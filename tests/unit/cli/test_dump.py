@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
+from statehouse._client.blocking.tooling import Tooling
 from statehouse._shared.private_files import replacing
-from statehouse._sync.tooling import Tooling
-from statehouse.cli.dump import BATCH_KEYS_MAX
+from statehouse.cli.commands.dump import BATCH_KEYS_MAX
 from statehouse.models import Attached, Ownership
 
 from statehouse import Transaction
@@ -111,7 +111,7 @@ def test_a_dump_fails_if_one_of_its_values_is_erased_meanwhile(
 
             yield SimpleNamespace(write=write, writelines=lambda lines: write("".join(lines)))
 
-    monkeypatch.setattr("statehouse.cli.dump.replacing", overtaken)
+    monkeypatch.setattr("statehouse.cli.commands.dump.replacing", overtaken)
     result = ctl("dump", "a", "--at", at, "-o", tmp_path / "dump", *options)
     assert (result.code, pending) == (code, []), result.err
     assert ("erased during the dump" in result.err) == bool(code)
@@ -217,7 +217,7 @@ def test_load_fails_if_its_agent_is_removed_or_erased_halfway(ctl, client, monke
             client.erase("a", everything=True, remove="removed" in how, timeout=0)
         return commit_ts
 
-    monkeypatch.setattr("statehouse.cli.dump.BATCH_KEYS_MAX", 2)
+    monkeypatch.setattr("statehouse.cli.commands.dump.BATCH_KEYS_MAX", 2)
     monkeypatch.setattr(Transaction, "commit", commit_and_remove)
     dump = {f"k{number}": {"value": number} for number in range(4)}
     result = ctl("load", "a", "-", stdin=json.dumps(dump))

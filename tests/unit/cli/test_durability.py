@@ -5,7 +5,7 @@ import os
 import sys
 
 import pytest
-from statehouse.cli import output
+from statehouse.cli.common import output
 
 
 @pytest.fixture

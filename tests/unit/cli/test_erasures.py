@@ -10,7 +10,7 @@ import pytest
 from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import Reader, Writer
 from statehouse._shared.object_store import ObjectStoreError
-from statehouse.cli import erasures
+from statehouse.cli.commands import erasures
 from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
 

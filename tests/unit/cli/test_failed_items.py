@@ -4,8 +4,8 @@ from datetime import timedelta
 from itertools import count
 
 import pytest
-from statehouse._calls.transaction import BaseTransaction
-from statehouse.cli import expire
+from statehouse._client.calls.transactions.transaction import BaseTransaction
+from statehouse.cli.commands import expire
 from statehouse.conversations import tag_thread
 from statehouse.errors import NoLeaderError, OutcomeUnknownError, OverloadedError
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from statehouse.cli import history_file
+from statehouse.cli.common import history_file
 from statehouse.models.events import (
     ForkChange,
     LabelChange,

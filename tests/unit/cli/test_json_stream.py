@@ -2,8 +2,8 @@ import io
 import json
 
 import pytest
-from statehouse.cli import json_stream
-from statehouse.cli.json_stream import JsonStream, JsonStreamError
+from statehouse.cli.commands import json_stream
+from statehouse.cli.commands.json_stream import JsonStream, JsonStreamError
 
 DOCUMENT = {
     "number": -12345678901234567890,

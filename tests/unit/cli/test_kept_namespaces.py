@@ -5,9 +5,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from statehouse._verify import Link, body_of
-from statehouse.cli.kept_namespaces import KeptNamespaces
-from statehouse.cli.witness import Witness, locked_witness
+from statehouse._client.algorithms.verify import Link, body_of
+from statehouse.cli.commands.kept_namespaces import KeptNamespaces
+from statehouse.cli.commands.witness import Witness, locked_witness
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.channels import DeltaChannel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations

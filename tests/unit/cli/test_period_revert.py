@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import click
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
-from statehouse.integrations._base import batching
+from statehouse._toolkit import batching
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.provenance._repair.committing import RepairRun
+from statehouse.memories.committing import RepairRun
 
 from tests.helpers.embeddings import DIMS, bag_of_words
 from tests.helpers.shifted_cluster import ShiftedCluster
@@ -149,7 +149,7 @@ def test_it_applies_only_what_it_showed(ctl, store, client, period, monkeypatch)
 
     monkeypatch.setattr(click, "confirm", meanwhile)
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr("statehouse.cli.period_revert.sys", terminal)
+    monkeypatch.setattr("statehouse.cli.commands.period_revert.sys", terminal)
     result = ctl("memory", "revert", "--since", period[0], "--until", period[1], "--undelete")
     assert (result.code, result.out.count("left alone, as it has changed")) == (1, 3)
     assert texts_in(store) == BAD | {"created": "a customer's"}

@@ -13,7 +13,7 @@ def test_uses_the_token_from_the_environment(monkeypatch, tmp_path):
         async def serve(self, path):
             pass
 
-    monkeypatch.setattr("statehouse._transport.proxy.Proxy", Proxy)
+    monkeypatch.setattr("statehouse._client.transport.proxy.Proxy", Proxy)
     monkeypatch.setenv("STATEHOUSE_TOKEN", "sh_1_secret")
     monkeypatch.setenv("STATEHOUSE_CA", "-----BEGIN CERTIFICATE-----")
     monkeypatch.chdir(tmp_path)  # On macOS, the absolute path is too long for a socket.

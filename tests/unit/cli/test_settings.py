@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import click
 import pytest
+from statehouse.cli.common.settings import point
 from statehouse.cli.main import COMMANDS, cli
-from statehouse.cli.settings import point
 
 from statehouse import InvalidRequestError
 

@@ -160,7 +160,7 @@ def test_a_user_who_may_not_read_is_asked_without_a_preview(on_terminal, client,
 
     with monkeypatch.context() as patch:
         for call in ("retention.rules", "retention.preview_rule", "erasure._preview"):
-            patch.setattr(f"statehouse._calls.{call}", deny)
+            patch.setattr(f"statehouse._client.calls.{call}", deny)
         rule = on_terminal("retention set --max-age 365d", "y")
         erasure = on_terminal("erase crm --all --reason r", "y")
     for result in (rule, erasure):

@@ -5,8 +5,8 @@ import sys
 from dataclasses import replace
 
 import pytest
-from statehouse.cli.settings import Settings
-from statehouse.cli.verify import NodeResult, check_node, report
+from statehouse.cli.commands.verify import NodeResult, check_node, report
+from statehouse.cli.common.settings import Settings
 from statehouse.errors import UnavailableError
 from statehouse.groups import Integrity
 from statehouse.models.history import Verification

@@ -7,9 +7,9 @@ from threading import Event
 
 import msgspec
 import pytest
-from statehouse._verify import Link
-from statehouse.cli import output
-from statehouse.cli.witness import Comparison, in_time_order, locked_witness
+from statehouse._client.algorithms.verify import Link
+from statehouse.cli.commands.witness import Comparison, in_time_order, locked_witness
+from statehouse.cli.common import output
 from statehouse.errors import HistoryRewrittenError, UnavailableError
 from statehouse.groups import Integrity
 

@@ -17,7 +17,13 @@ from hypothesis import strategies as st
 from markupsafe import escape
 from starlette.requests import Request
 from statehouse._shared.suggestions import Target
-from statehouse._text_matching import Phrase, as_read, letters_and_digits, normalize, words_in
+from statehouse._values.text_matching import (
+    Phrase,
+    as_read,
+    letters_and_digits,
+    normalize,
+    words_in,
+)
 from statehouse.console import budget, formatting, request_context
 from statehouse.console.highlighting import highlighted, word_diff
 from statehouse.console.markdown import excerpt, markdown
@@ -192,7 +198,7 @@ ANCHORED = (
 
 
 def patterns_for_untrusted_text():
-    names = ["statehouse._text_matching"]
+    names = ["statehouse._values.text_matching"]
     for package in PACKAGES:
         path = importlib.import_module(f"statehouse.{package}").__path__
         names += [module.name for module in pkgutil.walk_packages(path, f"statehouse.{package}.")]

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from statehouse._transport import channel, probes
+from statehouse._client.transport import channel, probes
 from statehouse.gateway.database import Database
 
 from tests.fakes.fake_cluster import FakeCluster

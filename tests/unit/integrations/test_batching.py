@@ -4,8 +4,8 @@ import asyncio
 from functools import wraps
 
 import pytest
+from statehouse._toolkit.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
 from statehouse.errors import NoLeaderError
-from statehouse.integrations._base.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
 
 
 class Backend:

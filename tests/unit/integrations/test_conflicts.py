@@ -31,6 +31,6 @@ def test_only_the_attempt_that_succeeds_commits(statehouse):
 
 
 def test_endless_conflicts_raise(statehouse, monkeypatch):
-    monkeypatch.setattr("statehouse._session.retry.CONFLICT_PAUSE_MAX_S", 0.001)
+    monkeypatch.setattr("statehouse._client.session.retry.CONFLICT_PAUSE_MAX_S", 0.001)
     with pytest.raises(ConflictError):
         run(statehouse, 1000)

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
-from statehouse._problems import Survey, find_problems, is_healthy
+from statehouse._client.algorithms.problems import Survey, find_problems, is_healthy
 from statehouse.cli.main import run as statehousectl
 from statehouse.errors import TrimmedError
 from statehouse_server.node import blocking_cursors, clock_jumps, retention

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import grpc
 import pytest
-from statehouse._transport.certificate_problems import problem, warn_if_expiring
+from statehouse._client.transport.certificate_problems import problem, warn_if_expiring
 from statehouse.config import Credentials
 from statehouse_cluster.network import certificates as node_certificates
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates

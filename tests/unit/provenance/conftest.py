@@ -8,7 +8,7 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import DeltaChannel
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import memory_address
+from statehouse.memories.store_layout import memory_address
 from statehouse.testing import Server
 
 

@@ -3,9 +3,11 @@
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.types import Command, Send, interrupt
-from statehouse.integrations._base import batching
+from statehouse._toolkit import batching
 from statehouse.integrations.langgraph import StatehouseStore, correct_threads
-from statehouse.integrations.langgraph._format.store_layout import memory_address
+from statehouse.memories import editing
+from statehouse.memories.committing import RepairRun
+from statehouse.memories.store_layout import memory_address
 from statehouse.models import Grant
 from statehouse.provenance import (
     Remaining,
@@ -17,10 +19,8 @@ from statehouse.provenance import (
     store_verdicts,
     trace,
 )
-from statehouse.provenance._repair.committing import RepairRun
 
 from statehouse import ConflictError, InvalidRequestError, NotFoundError, PermissionDeniedError
-from statehouse import _memories as memories
 from tests.helpers.secure_cluster import SecureCluster
 
 WRONG, RIGHT = "1000 dollars", "100 dollars"
@@ -109,14 +109,14 @@ def test_restoring_a_deleted_memory_notices_only_its_own_erasure(app, erased):
     app.put("notes/ada", "Owns a toaster")
     app.put("notes/eve", "Lives in Oslo")
     app.store.delete(("notes",), "eve")
-    restore = memories.plan_restore(app.client, memory_address("notes/eve"))
+    restore = editing.plan_restore(app.client, memory_address("notes/eve"))
     app.erase(erased)
     if erased == "notes/eve":
         with pytest.raises(ConflictError, match="notes/eve was erased meanwhile"):
-            memories.commit(app.client, restore)
+            editing.commit(app.client, restore)
         assert app.get("notes/eve") is None
     else:
-        memories.commit(app.client, restore)
+        editing.commit(app.client, restore)
         assert app.get("notes/eve") == "Lives in Oslo"
 
 

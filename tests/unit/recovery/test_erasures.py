@@ -5,7 +5,7 @@ import sys
 from dataclasses import replace
 
 import pytest
-from statehouse._calls import cluster as cluster_calls
+from statehouse._client.calls import cluster as cluster_calls
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse_server.core import limits
 from statehouse_server.core.attributes import AttributesUpdate

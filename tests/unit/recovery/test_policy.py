@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from statehouse._calls import cluster as cluster_calls
+from statehouse._client.calls import cluster as cluster_calls
 from statehouse_server import cli
 from statehouse_server.core import access
 from statehouse_server.core.access import Grant, Revocation, Role, Token, User

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
 
-from statehouse._calls import cluster as cluster_calls
+from statehouse._client.calls import cluster as cluster_calls
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_proto.v2.history_pb2 import ListErasuresResponse
 from statehouse_server.core.codec import encode_entry_body

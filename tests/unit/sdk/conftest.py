@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
-from statehouse._session.endpoints import Endpoints
-from statehouse._session.retry import RetryState
-from statehouse._sync.client import Statehouse
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.session.endpoints import Endpoints
+from statehouse._client.session.retry import RetryState
 
 from statehouse import AsyncStatehouse
 from tests.fakes.fake_cluster import FakeCluster

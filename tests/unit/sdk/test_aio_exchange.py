@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from statehouse._transport import aio_exchange as exchange_module
-from statehouse._transport.aio_exchange import AsyncExchange
-from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse._client.transport import aio_exchange as exchange_module
+from statehouse._client.transport.aio_exchange import AsyncExchange
+from statehouse._client.transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 from statehouse.limits import MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import state_pb2 as state
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse._merge.ancestry import (
+from statehouse._client.algorithms.merge.ancestry import (
     ALL_KEYS,
     Ancestor,
     KeyRange,

@@ -6,10 +6,10 @@ import sys
 from unittest import mock
 
 import pytest
-from statehouse._async.client import AsyncStatehouse
-from statehouse._session.retry import RetryState
-from statehouse._sync.client import Statehouse
-from statehouse._transport import framing
+from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.session.retry import RetryState
+from statehouse._client.transport import framing
 from statehouse.errors import (
     ConflictError,
     InvalidRequestError,

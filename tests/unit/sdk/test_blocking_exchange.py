@@ -6,11 +6,11 @@ from queue import SimpleQueue
 
 import grpc
 import pytest
-from statehouse._session.retry import RetryState
-from statehouse._sync.client import Statehouse
-from statehouse._transport import blocking_exchange as exchange_module
-from statehouse._transport.blocking_exchange import Exchange
-from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.session.retry import RetryState
+from statehouse._client.transport import blocking_exchange as exchange_module
+from statehouse._client.transport.blocking_exchange import Exchange
+from statehouse._client.transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 from statehouse.errors import ConflictError, StatehouseError
 from statehouse.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import common_pb2 as common
@@ -352,7 +352,7 @@ def test_client_and_server_limits_match():
 
 
 def test_client_fails_over_if_a_new_stream_fails_before_its_first_call(monkeypatch):
-    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 1000.0)
+    monkeypatch.setattr("statehouse._client.transport.channel.CONNECTED_S", 1000.0)
     fake = FakeCluster(3)
     old_leader, new_leader, _ = fake.nodes
     try:

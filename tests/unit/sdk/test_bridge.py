@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import Future
 
 import pytest
-from statehouse._bridge import run_in_worker
+from statehouse._toolkit.views import run_in_worker
 from statehouse.errors import PointOutOfRangeError
 
 from statehouse import AsyncStatehouse

@@ -3,9 +3,9 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from statehouse._client.transport.certificate_problems import problem, warn_if_expiring
 from statehouse._shared import x509
 from statehouse._shared.ca import CertificateAuthority
-from statehouse._transport.certificate_problems import problem, warn_if_expiring
 from statehouse.config import Credentials, resolve
 from statehouse.errors import StatehouseError
 

@@ -11,12 +11,12 @@ from threading import Thread
 
 import grpc
 import pytest
-from statehouse._async.client import AsyncStatehouse
-from statehouse._sync.client import Statehouse
-from statehouse._transport.aio import AsyncTransport
-from statehouse._transport.blocking import Transport
-from statehouse._transport.channel import CONNECT_TIMEOUT_S, ChannelPool, NodeChannel
-from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.transport.aio import AsyncTransport
+from statehouse._client.transport.blocking import Transport
+from statehouse._client.transport.channel import CONNECT_TIMEOUT_S, ChannelPool, NodeChannel
+from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.config import Credentials, resolve
 from statehouse.errors import DeadlineExceededError, UnavailableError
 
@@ -155,8 +155,8 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
 
 
 def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
-    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 0.0)
-    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    monkeypatch.setattr("statehouse._client.transport.channel.CONNECTED_S", 0.0)
+    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 1000.0)
     fake = FakeCluster(1)
     with connect(fake.url) as client:
         client.put("a", "k", 0)
@@ -168,8 +168,8 @@ def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
 
 
 def test_burst_of_tasks_shares_one_check(monkeypatch):
-    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 1000.0)
-    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    monkeypatch.setattr("statehouse._client.transport.channel.CONNECTED_S", 1000.0)
+    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 1000.0)
     fake = FakeCluster(1)
 
     async def burst():
@@ -201,7 +201,7 @@ def test_burst_of_tasks_shares_a_failed_check():
 
 def test_channel_is_replaced_after_a_dns_failure(monkeypatch):
     """gRPC would otherwise wait up to two minutes before it resolves the name again."""
-    monkeypatch.setattr("statehouse._transport.channel.REDIAL_S", 0.0)
+    monkeypatch.setattr("statehouse._client.transport.channel.REDIAL_S", 0.0)
     address = "a..invalid:1"  # Malformed, so that no name server is asked.
     with Statehouse(address, timeout=1) as client:
         transport = client._session._transport

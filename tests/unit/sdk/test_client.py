@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse._calls import cluster, history
+from statehouse._client.calls import cluster, history
 from statehouse.errors import (
     ConflictError,
     InvalidRequestError,
@@ -196,7 +196,7 @@ class TestReads:
         assert sorted(node.count("Get") for node in fake.nodes) == [0, 0, 6]
 
     def test_nodes_take_turns_to_serve_stale_reads(self, client, fake, monkeypatch):
-        monkeypatch.setattr("statehouse._session.endpoints.READS_PER_NODE", 2)
+        monkeypatch.setattr("statehouse._client.session.endpoints.READS_PER_NODE", 2)
         put(client, "k", 1)
         for _ in range(6):
             assert client.get_state("a", "k", stale=True).value == 1

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse._calls import commit
-from statehouse._transport.framing import encode
+from statehouse._client.calls.transactions import commit
+from statehouse._client.transport.framing import encode
+from statehouse._client.wire import commits
 from statehouse._values import codec
-from statehouse._wire import commits
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 

@@ -5,18 +5,18 @@ import time
 from unittest.mock import Mock
 
 import pytest
-from statehouse._calls import leases
-from statehouse._calls.commit import PendingCommit
-from statehouse._session.concurrency import (
+from statehouse._client.calls import leases
+from statehouse._client.calls.transactions.commit import PendingCommit
+from statehouse._client.session.concurrency import (
     BASELINE_AGE_S_MAX,
     LIMIT_FIRST,
     LIMIT_MIN,
     ConcurrencyLimit,
 )
-from statehouse._session.retry import ATTEMPT_TIMEOUT_S
-from statehouse._session.session import Session
-from statehouse._transport import status_codes
-from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
+from statehouse._client.session.session import Session
+from statehouse._client.transport import status_codes
+from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse.errors import OutcomeUnknownError, OverloadedError, TransactionAbortedError
 from statehouse.models.leases import HeldLease

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from statehouse._sync.client import Statehouse
+from statehouse._client.blocking.client import Statehouse
 from statehouse.config import ClientConfig, Credentials, resolve
 from statehouse.errors import InvalidRequestError
 

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from statehouse._wire import decode
+from statehouse._client.wire import decode
 from statehouse.models.auth import AccessToken, User
 from statehouse.models.history import ForkPoint, Lineage
 from statehouse_proto.v2 import access_pb2, cluster_pb2, common_pb2, history_pb2, state_pb2

@@ -6,8 +6,8 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._client.wire.decode import diff_of
 from statehouse._values.alignment import shifted_edits
-from statehouse._wire.decode import diff_of
 from statehouse.models.diff import (
     ABSENT,
     Diff,

@@ -2,7 +2,7 @@ import asyncio
 import math
 
 import pytest
-from statehouse._search.vectors import VectorIndex
+from statehouse._client.algorithms.search.vectors import VectorIndex
 from statehouse._values import codec, embedding
 from statehouse.errors import EmbeddingError, InvalidValueError
 

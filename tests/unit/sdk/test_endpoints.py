@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from statehouse._session.endpoints import (
+from statehouse._client.session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,
@@ -12,7 +12,7 @@ from statehouse._session.endpoints import (
     SKIP_READS_S,
     Endpoints,
 )
-from statehouse._transport import routes
+from statehouse._client.transport import routes
 
 
 def choose(endpoints, now_s=0.0, *, leader=True):

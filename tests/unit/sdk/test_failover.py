@@ -7,9 +7,9 @@ import time
 
 import grpc
 import pytest
-from statehouse._session import retry, session
-from statehouse._session.endpoints import AVOID_AFTER_TIMEOUT_S
-from statehouse._transport.blocking_exchange import Exchange
+from statehouse._client.session import retry, session
+from statehouse._client.session.endpoints import AVOID_AFTER_TIMEOUT_S
+from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse.errors import ConnectionError as NoConnection
 from statehouse.errors import (
     NoLeaderError,
@@ -531,7 +531,7 @@ class TestSilentLeader:
             time.sleep(0.3)
             return list_agents(*arguments)
 
-        monkeypatch.setattr("statehouse._session.endpoints.AVOID_AFTER_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("statehouse._client.session.endpoints.AVOID_AFTER_TIMEOUT_S", 0.0)
         monkeypatch.setattr(leader, "_ListAgents", slowly)
         put(client)
         assert len(client.list_agents()) == 1

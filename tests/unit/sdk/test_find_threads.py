@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations import find_threads, tag_thread
 from statehouse.conversations._threads import threads
-from statehouse.conversations.clients import for_both_clients
 from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, Statehouse

@@ -1,7 +1,7 @@
 """With `follower_reads`, a read tries one follower, and then the leader."""
 
 import pytest
-from statehouse._session import endpoints
+from statehouse._client.session import endpoints
 from statehouse.errors import PermissionDeniedError
 from statehouse_proto.v2 import common_pb2 as common
 

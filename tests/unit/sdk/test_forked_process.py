@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from weakref import WeakSet, ref
 
 import pytest
-from statehouse._transport import forked_process, signal_safety
-from statehouse._transport.blocking_exchange import Exchange
+from statehouse._client.transport import forked_process, signal_safety
+from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse_platform import process
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
@@ -93,7 +93,7 @@ def test_fork_does_not_wait_for_a_thread_of_the_application(external_url):
     """If it did, that thread could open a client meanwhile. Here it would wait for an hour."""
     before = """
 import threading
-from statehouse._transport import forked_process
+from statehouse._client.transport import forked_process
 forked_process._SHUTDOWN_S_MAX = 3600
 with Statehouse(url) as client:
     client.list_keys('a')

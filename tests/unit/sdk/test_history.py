@@ -6,9 +6,9 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
-from statehouse._calls import history, replay
-from statehouse._session import session as sessions
-from statehouse._wire import requests
+from statehouse._client.calls import history, replay
+from statehouse._client.session import session as sessions
+from statehouse._client.wire import requests
 from statehouse.errors import (
     HistoryReplacedError,
     HistoryRewrittenError,

@@ -4,9 +4,9 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from statehouse._transport import idle_timeouts
-from statehouse._transport.blocking import Transport
-from statehouse._transport.idle_timeouts import IdleTimeouts, IdleTimer
+from statehouse._client.transport import idle_timeouts
+from statehouse._client.transport.blocking import Transport
+from statehouse._client.transport.idle_timeouts import IdleTimeouts, IdleTimer
 
 from tests.helpers.waiting import eventually
 

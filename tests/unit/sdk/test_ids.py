@@ -5,7 +5,7 @@ import threading
 
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse._session.ids import CLIENT_ID_BYTES, OpIds
+from statehouse._client.session.ids import CLIENT_ID_BYTES, OpIds
 
 
 def started_op_ids(at=5):

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from statehouse._session import session
+from statehouse._client.session import session
 
 WAIT_S = 0.2
 

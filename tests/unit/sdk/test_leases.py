@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-from statehouse._calls import leases
-from statehouse._session import session as sessions
+from statehouse._client.calls import leases
+from statehouse._client.session import session as sessions
 from statehouse.errors import LeaseHeldError, LeaseLostError
 from statehouse.models import leases as models
 from statehouse.models.leases import HeldLease

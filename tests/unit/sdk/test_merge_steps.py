@@ -1,8 +1,8 @@
 """Planning a merge's commits, each of which records its progress."""
 
 import pytest
-from statehouse._merge import steps as merge_steps
-from statehouse._merge.ancestry import ALL_KEYS, Ancestor, KeyRange, State
+from statehouse._client.algorithms.merge import steps as merge_steps
+from statehouse._client.algorithms.merge.ancestry import ALL_KEYS, Ancestor, KeyRange, State
 from statehouse.errors import TooLargeError
 from statehouse.limits import PART_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.merge import MergedKey

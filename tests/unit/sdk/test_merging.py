@@ -4,8 +4,8 @@ from datetime import timedelta
 from itertools import product
 
 import pytest
-from statehouse._calls import merging, reads, ttl_changes
-from statehouse._wire import requests
+from statehouse._client.calls import merging, reads, ttl_changes
+from statehouse._client.wire import requests
 from statehouse.errors import MergeConflictError, UnrelatedAgentsError
 from statehouse.models.events import LabelChange
 from statehouse_proto.v2.state_pb2 import GetManyRequest

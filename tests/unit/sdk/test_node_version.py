@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from statehouse._transport import node_version
+from statehouse._client.transport import node_version
 
 
 @pytest.fixture(autouse=True)

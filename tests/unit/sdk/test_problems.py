@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from statehouse._problems import find_problems, is_healthy, no_node_responds
-from statehouse._wire.decode import status_of
+from statehouse._client.algorithms import problems as _problems
+from statehouse._client.algorithms.problems import find_problems, is_healthy, no_node_responds
+from statehouse._client.wire.decode import status_of
 from statehouse_proto.v2.cluster_pb2 import ROLE_LEADER, StatusResponse
 
-from statehouse import _problems
 from tests.helpers.statuses import GIB, MEMBERS, member, node_status, survey
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -18,9 +18,9 @@ import google.protobuf
 from statehouse_proto.v2 import common_pb2 as common, state_pb2 as state
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
 import statehouse
-from statehouse._transport import status_codes
+from statehouse._client.transport import status_codes
 from statehouse._values import codec
-from statehouse._wire import decode
+from statehouse._client.wire import decode
 
 assert google.protobuf.__version__.startswith(VERSION), google.protobuf.__version__
 request = state.CommitRequest(txn_id="t")

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from statehouse._search.refusals import Unembedded, embed_accepted
+from statehouse._client.algorithms.search.refusals import Unembedded, embed_accepted
 from statehouse.errors import EmbeddingError
 
 from statehouse import Embedder

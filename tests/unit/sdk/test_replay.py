@@ -5,7 +5,7 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from statehouse._session import session as sessions
+from statehouse._client.session import session as sessions
 from statehouse.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
 from statehouse_proto.v2 import common_pb2 as common
 

@@ -4,8 +4,8 @@ import inspect
 from datetime import datetime
 
 import pytest
-from statehouse._sync.client import Statehouse
-from statehouse._wire import requests
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.wire import requests
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.models.events import MetadataFields, TransactionFields
 from statehouse.models.history import Head

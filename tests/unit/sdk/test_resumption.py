@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-from statehouse._calls import history, replay, text_search
-from statehouse._transport.status_codes import timed_out
+from statehouse._client.calls import history, replay, text_search
+from statehouse._client.transport.status_codes import timed_out
 from statehouse.errors import DeadlineExceededError, InvalidRequestError
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
@@ -25,7 +25,7 @@ def session_with_clock(monkeypatch, **script):
 
     session.stream = timed_stream
     clock = SimpleNamespace(monotonic=lambda: sum(lengths_s))
-    monkeypatch.setattr("statehouse._session.session.time", clock)
+    monkeypatch.setattr("statehouse._client.session.session.time", clock)
     return session, lengths_s
 
 

@@ -1,7 +1,7 @@
 """The retry policy: what is retried, when, for how long, and the final error."""
 
 import pytest
-from statehouse._session.retry import (
+from statehouse._client.session.retry import (
     ATTEMPT_TIMEOUT_MAX_S,
     ATTEMPT_TIMEOUT_S,
     BACKOFF_MAX_S,
@@ -15,10 +15,10 @@ from statehouse._session.retry import (
     Rule,
     next_attempt_timeout_s,
 )
-from statehouse._session.session import SERVICES
+from statehouse._client.session.session import SERVICES
+from statehouse._client.transport import status_codes
+from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse._shared.deadline import EXTENSION_S_MAX
-from statehouse._transport import status_codes
-from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse_proto.services import methods
 from statehouse_proto.v2 import common_pb2 as common
 

@@ -1,8 +1,8 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse._search.index import Index, Schema
-from statehouse._search.text import key_and_value, text_of
+from statehouse._client.algorithms.search.index import Index, Schema
+from statehouse._client.algorithms.search.text import key_and_value, text_of
 from statehouse._values import codec
 
 from statehouse import StateResult

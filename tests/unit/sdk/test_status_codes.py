@@ -2,9 +2,9 @@
 
 import grpc
 import pytest
-from statehouse._sync.client import Statehouse
-from statehouse._transport import status_codes
-from statehouse._transport.failure import Certainty
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.transport import status_codes
+from statehouse._client.transport.failure import Certainty
 from statehouse.errors import OutcomeUnknownError, StatehouseError
 from statehouse_proto.v2 import common_pb2 as common
 

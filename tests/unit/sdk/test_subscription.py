@@ -1,10 +1,10 @@
 """A subscription's cursor is durable, and only one subscriber can move it."""
 
 import pytest
-from statehouse._calls.subscription import SubscriptionReader
-from statehouse._calls.transaction import BaseTransaction
-from statehouse._sync.transaction import Transaction
-from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._client.blocking.transaction import Transaction
+from statehouse._client.calls.subscription import SubscriptionReader
+from statehouse._client.calls.transactions.transaction import BaseTransaction
+from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.errors import (
     Conflict,
     ConflictError,
@@ -264,7 +264,7 @@ def test_repr_shows_the_position():
 
 class TestIdleMove:
     def test_moves_are_rare_and_do_not_follow_their_own_commit(self, monkeypatch):
-        monkeypatch.setattr("statehouse._calls.subscription.FIRST_IDLE_MOVE_S", 0)
+        monkeypatch.setattr("statehouse._client.calls.subscription.FIRST_IDLE_MOVE_S", 0)
         session, reader = existing_subscription(commit_response(4))
         assert not reader._is_idle_move_due(reader.position + 1)
         assert reader._is_idle_move_due(20)

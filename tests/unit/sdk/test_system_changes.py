@@ -3,8 +3,8 @@
 from datetime import datetime
 
 import pytest
-from statehouse._calls import forks, labels, subscription
-from statehouse._calls.transaction import BaseTransaction
+from statehouse._client.calls import forks, labels, subscription
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse.errors import (
     AgentExistsError,
     InvalidRequestError,

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse._merge.three_way import Choices, KeyValues, merge, union
+from statehouse._client.algorithms.merge.three_way import Choices, KeyValues, merge, union
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
 

@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-from statehouse._async.client import AsyncStatehouse
-from statehouse._session import tracing
+from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.session import tracing
 from statehouse.errors import ConflictError, OutcomeUnknownError
 from statehouse.integrations._base.clients import Clients
 from statehouse_proto.v2 import common_pb2 as common
@@ -257,10 +257,10 @@ def test_only_tracing_needs_opentelemetry(monkeypatch):
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert result.stdout == "[]\n"
-    from statehouse._sync.client import Statehouse
+    from statehouse._client.blocking.client import Statehouse
 
-    monkeypatch.delitem(sys.modules, "statehouse._session.tracing")
-    monkeypatch.delattr("statehouse._session.tracing")
+    monkeypatch.delitem(sys.modules, "statehouse._client.session.tracing")
+    monkeypatch.delattr("statehouse._client.session.tracing")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ModuleNotFoundError, match=r'pip install -e "\./sdk\[tracing\]"'):
         Statehouse(tracing=True)

@@ -6,8 +6,8 @@ import warnings
 from copy import deepcopy
 
 import pytest
-from statehouse._calls import transaction
-from statehouse._sync.client import Statehouse
+from statehouse._client.blocking.client import Statehouse
+from statehouse._client.calls.transactions import transaction
 from statehouse.errors import (
     ConflictError,
     InvalidRequestError,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
-from statehouse._verify import (
+from statehouse._client.algorithms.verify import (
     GENESIS,
     BodyError,
     Chain,

@@ -12,15 +12,15 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import InvalidRequestError, NotFoundError
-from statehouse._bridge import set_label_if_version
-from statehouse._memories import operator_extra, plan_write
 from statehouse._shared import markers
+from statehouse._toolkit.calls import set_label_if_version
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._threads.redaction import for_display
+from statehouse.memories.editing import operator_extra, plan_write
 from statehouse.models import Attached, Preview
 from statehouse.models.diff import same
 

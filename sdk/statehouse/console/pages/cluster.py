@@ -2,7 +2,7 @@
 
 from starlette.responses import Response
 
-from statehouse._problems import free_space_text, state_of
+from statehouse._client.algorithms.problems import free_space_text, state_of
 from statehouse.console.request_context import RequestContext
 
 

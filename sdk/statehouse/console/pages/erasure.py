@@ -6,7 +6,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import InvalidRequestError, PermissionDeniedError
-from statehouse._bridge import examine_erasure
+from statehouse._toolkit.calls import examine_erasure
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
@@ -15,7 +15,7 @@ from statehouse.forgetting import _agent, _memory
 from statehouse.forgetting._customer.erasing import erase_versions
 from statehouse.forgetting._customer.model import Address, ProgressCallback
 from statehouse.forgetting._customer.requests import has_recorded
-from statehouse.integrations.langgraph._format.store_layout import is_memory
+from statehouse.memories.store_layout import is_memory
 
 WAIT_S: Final = 3.0
 

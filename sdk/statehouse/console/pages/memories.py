@@ -6,13 +6,13 @@ from typing import Final
 from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError, NotFoundError, StateResult
-from statehouse import _memories as memories
 from statehouse.console import formatting, forms, totals
 from statehouse.console.forms import Form
 from statehouse.console.queries import PREVIEW_BYTES
 from statehouse.console.request_context import RequestContext
 from statehouse.errors import TrimmedError
-from statehouse.integrations.langgraph._format.store_layout import parse_namespace
+from statehouse.memories import browsing, editing
+from statehouse.memories.store_layout import parse_namespace
 
 ROWS_PER_PAGE: Final = 100
 ACTIONS: Final = ("edit", "restore", "delete")
@@ -23,7 +23,7 @@ async def show(context: RequestContext) -> Response:
     """Render one page of the namespaces and memories in a namespace."""
     labels, prefix = parse_namespace(context.text("in")), context.text("prefix")
     view = await context.view()
-    listing = await memories.browse(
+    listing = await browsing.browse(
         view.client,
         labels,
         limit=ROWS_PER_PAGE,
@@ -34,7 +34,7 @@ async def show(context: RequestContext) -> Response:
     await context.permissions.load(view.client, [listing.agent_id])
 
     async def length_up_to(limit: int) -> int:
-        whole = await memories.browse(
+        whole = await browsing.browse(
             view.client, labels, limit=limit, prefix=prefix, preview_bytes=0
         )
         return len(whole.namespaces) + len(whole.items)
@@ -84,7 +84,7 @@ async def _apply(context: RequestContext, form: Form) -> Response | None:
     if context.text("do") == "edit" and form.get("previewed") != _digest(form["value"]):
         return None
     with forms.conflict_reported_as(_OUTDATED):
-        commit_ts = await memories.commit(
+        commit_ts = await editing.commit(
             context.client, plan, (version, served_at), **forms.metadata(context, form)
         )
     address = {"id": plan.agent_id, "key": plan.current.key}
@@ -94,17 +94,17 @@ async def _apply(context: RequestContext, form: Form) -> Response | None:
     return await forms.redirect(context, commit_ts, readers)
 
 
-async def _plan(context: RequestContext, form: Form) -> memories.Repair:
+async def _plan(context: RequestContext, form: Form) -> editing.Repair:
     client, address = context.client, (context.text("id"), context.text("key"))
     if context.text("do") == "restore":
         version, before = context.number("from") or None, context.number("before") or None
-        return await memories.plan_restore(client, address, version, before)
+        return await editing.plan_restore(client, address, version, before)
     if context.text("do") == "delete":
-        return await memories.plan_delete(client, address)
-    return await memories.plan_edit(client, address, forms.parsed_value(form.get("value", "")))
+        return await editing.plan_delete(client, address)
+    return await editing.plan_edit(client, address, forms.parsed_value(form.get("value", "")))
 
 
-async def _plan_to_show(context: RequestContext, form: Form) -> tuple[memories.Repair, bool]:
+async def _plan_to_show(context: RequestContext, form: Form) -> tuple[editing.Repair, bool]:
     """Return the plan, and whether it has the new value. Otherwise an empty object stands in."""
     try:
         return await _plan(context, form), True
@@ -128,7 +128,7 @@ async def _opened(context: RequestContext, form: Form) -> StateResult | None:
     return None
 
 
-def _is_editable(plan: memories.Repair, text: str) -> bool:
+def _is_editable(plan: editing.Repair, text: str) -> bool:
     return not isinstance(plan.current.value, bytes) and len(text) <= formatting.TEXT_LENGTH_MAX
 
 

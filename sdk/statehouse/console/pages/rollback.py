@@ -6,12 +6,12 @@ from typing import Any
 from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError
-from statehouse._memories import operator_extra
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._threads.existence import require_agent
 from statehouse.errors import ManagedKeyError
+from statehouse.memories.editing import operator_extra
 
 
 def required_commit_ts(context: RequestContext) -> int:

@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from statehouse._search.text import text_of
+from statehouse._client.algorithms.search.text import text_of
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._attribution.turns import (
     RecordedTurn,
     group_into_turns,
@@ -30,7 +31,6 @@ from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._threads.detection import framework_keys
 from statehouse.conversations._threads.generations import commits_by_generation
 from statehouse.conversations._threads.reading import check_positive, decode_keys
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     STORE_WRITES,
     AgentCommit,

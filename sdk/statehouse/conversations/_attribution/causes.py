@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from statehouse._shared.words import STOP_WORDS
-from statehouse._text_matching import WORD, words_in
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._values.text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import is_unreadable
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations._threads.threads import labels_at
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     CALLING_THREAD,
     IMPORT_REASON,

@@ -20,6 +20,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, get_args
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._chat_history.entries import EntryRules, HistoryEntry, entries_of
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -27,7 +28,6 @@ from statehouse.conversations._decoding.tagging import framework_in
 from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._threads.detection import detect
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     ChatHistory,
     HistoryExtra,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
 from statehouse._values.names import RESERVED
-from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.errors import InvalidRequestError
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import TrimmedError
 
 if TYPE_CHECKING:

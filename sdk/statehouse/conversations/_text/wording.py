@@ -1,6 +1,6 @@
 """Finds and replaces a text as whole words, in JSON values and in messages.
 
-`statehouse._text_matching.Phrase` decides what an occurrence is.
+`statehouse._values.text_matching.Phrase` decides what an occurrence is.
 """
 
 import json
@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from statehouse._text_matching import (
+from statehouse._values.text_matching import (
     WORD_GAP,
     Phrase,
     is_json_document,

@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._values.formatting import format_ts
 from statehouse.conversations._decoding.decoders import installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Placeholder
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.models.events import ErasureChange

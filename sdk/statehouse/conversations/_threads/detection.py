@@ -15,10 +15,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import Decoder, installed, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from statehouse.conversations.clients import for_both_clients
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.errors import NotFoundError
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import OutlineCache
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.outline import Outline
 from statehouse.conversations._threads.reading import find_conversation
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 from statehouse.models.state import Get, Scan

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
@@ -19,7 +20,6 @@ from statehouse.conversations._threads.threads import (
     status_in,
     stored_labels,
 )
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
 from statehouse.errors import (
     NotFoundError,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, DecodedCommit, Step
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.events import ReplayEvent

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -24,7 +25,6 @@ from statehouse.conversations._threads.outline import (
 )
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.threads import checked_labels, checked_sort_key
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import EARLIER, Placeholder, Status, Thread, TokenUsage
 
 if TYPE_CHECKING:

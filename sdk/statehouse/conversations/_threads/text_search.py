@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 from statehouse._shared.json_escapes import json_spellings
 from statehouse._shared.text_folding import fold, fold_character
-from statehouse._text_matching import as_read, pieces_for_node, term_spans
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._values.text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.reading import find_conversation
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     Conversation,
     Message,

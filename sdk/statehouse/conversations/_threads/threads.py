@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -40,7 +41,6 @@ from statehouse.conversations._decoding.tagging import (
     time_of,
 )
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Thread
 from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import FoundAgent

@@ -16,8 +16,8 @@ from hashlib import sha256
 from typing import IO, Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import run_blocking
 from statehouse._shared import markers
+from statehouse._toolkit.views import run_blocking
 from statehouse._values.names import RESERVED
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
@@ -30,8 +30,8 @@ from statehouse.conversations.model import Message, Placeholder, Step
 from statehouse.errors import TrimmedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.model import Address, Item
-from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
+from statehouse.memories import store_layout
 from statehouse.models.events import ReplayEvent
 
 _COMMITS_PER_READ: Final = 200

@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._text_matching import letters_and_digits
+from statehouse._values.text_matching import letters_and_digits
 from statehouse.forgetting._customer.model import (
     Address,
     Check,
@@ -27,8 +27,8 @@ from statehouse.forgetting._customer.model import (
     only_thread_in,
 )
 from statehouse.forgetting._customer.notes import WHY_A_NOTE_STAYS
-from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
+from statehouse.memories.store_layout import is_memory
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.text_matches import TextMatch, TextMatches, TextPlace, Unsearchable
 

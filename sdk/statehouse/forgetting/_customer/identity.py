@@ -46,8 +46,8 @@ from statehouse.forgetting._customer.thread_history import (
 )
 from statehouse.forgetting._customer.threads import is_user
 from statehouse.integrations.google_adk.layout import adk_user_of
-from statehouse.integrations.langgraph._format import store_layout
-from statehouse.integrations.langgraph._format.store_layout import Namespace
+from statehouse.memories import store_layout
+from statehouse.memories.store_layout import Namespace
 from statehouse.models.attributes import AttributeHistory
 from statehouse.models.memories import MemoryVersion
 

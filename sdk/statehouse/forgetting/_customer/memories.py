@@ -27,9 +27,9 @@ from statehouse.integrations.google_adk.layout import (
     adk_user_agent,
     adk_user_of,
 )
-from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.limits import SEARCH_TEXTS_MAX
+from statehouse.memories import store_layout
 from statehouse.models.events import ReplayEvent
 from statehouse.models.memories import MemoryVersion
 

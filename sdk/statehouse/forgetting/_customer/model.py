@@ -9,15 +9,15 @@ from typing import Any, Final, Literal, get_args
 from urllib.parse import unquote
 
 from statehouse._shared.suggestions import Target
-from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
+from statehouse._values.text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import TENANT_NAMES, User
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
-from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
+from statehouse.memories import store_layout
 from statehouse.models.state import Model
 
 RUN_ID_PREFIX: Final = "forget-"

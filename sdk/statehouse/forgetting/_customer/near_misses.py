@@ -21,7 +21,7 @@ from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import earlier_erasures
 from statehouse.forgetting._customer.model import Request
 from statehouse.forgetting._customer.threads import is_user
-from statehouse.integrations.langgraph._format import store_layout
+from statehouse.memories import store_layout
 
 _BLANK_CHARACTERS: Final = re.compile("[\u034f\u115f\u1160\u2800\u3164\ufe00-\ufe0f\uffa0]")
 """Fillers and variation selectors. They show nothing, but are no control or format characters."""

@@ -52,9 +52,9 @@ from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations._base.deletion import PENDING
 from statehouse.integrations._base.memory_files import MEMORY_FILES
-from statehouse.integrations.langgraph._format import store_layout
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.integrations.pydantic_ai import shared_store
+from statehouse.memories import store_layout
 from statehouse.models.memories import MemoryVersion
 from statehouse.models.retention import ErasureStatus
 

@@ -58,13 +58,13 @@ from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._bridge import (
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.calls import (
     require_one_cluster,
     trimmed_history_deadline,
     wait_for_earlier_erasures,
 )
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,

@@ -9,8 +9,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from statehouse import InvalidRequestError
-from statehouse._bridge import location_of
 from statehouse._shared.extras import requires_extra
+from statehouse._toolkit.calls import location_of
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.calls.langgraph_inputs import RunSources, SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit

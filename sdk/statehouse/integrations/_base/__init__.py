@@ -1,1 +1,1 @@
-"""What the integrations share: clients, batching, deletion, and lists of items."""
+"""What the integrations share: clients, fences, deletion, and lists of items."""

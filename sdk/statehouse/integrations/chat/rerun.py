@@ -5,9 +5,9 @@ from dataclasses import replace as with_fields
 from typing import Any, TypeVar
 
 from statehouse import AsyncStatehouse, AsyncTransaction
-from statehouse._bridge import ATTRIBUTES_KEY, refuse_rerun
+from statehouse._toolkit.batching import encoded
+from statehouse._toolkit.calls import ATTRIBUTES_KEY, refuse_rerun
 from statehouse._values.names import NAMES
-from statehouse.integrations._base.batching import encoded
 from statehouse.integrations.chat.layout import ITEMS, Details
 from statehouse.integrations.chat.messages import StoredMessage
 from statehouse.integrations.chat.step import BaseStep

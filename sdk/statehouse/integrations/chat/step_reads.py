@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from statehouse import ConflictError, StateResult
-from statehouse._bridge import Agent, OutsideReads, Seen, Span, key_address, names_in
+from statehouse._toolkit.calls import Agent, OutsideReads, Seen, Span, key_address, names_in
 
 
 def _current_tool() -> object:

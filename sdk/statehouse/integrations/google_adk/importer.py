@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
+from statehouse._toolkit.batching import batches, encoded
 from statehouse.errors import TrimmedError
-from statehouse.integrations._base.batching import batches, encoded
 from statehouse.integrations._base.database import Database
 from statehouse.integrations._base.importing.copies import Copy
 from statehouse.integrations._base.items import items_of

@@ -21,11 +21,11 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
+from statehouse._toolkit.batching import encoded
 from statehouse._values.names import agent_path
 from statehouse.conversations import tag_thread
 from statehouse.conversations._formats.content import decoded
 from statehouse.integrations._base.agent_names import store_names
-from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.items import append_items
 from statehouse.integrations.google_adk.layout import adk_state_entry, adk_state_of
 from statehouse.models import Ownership

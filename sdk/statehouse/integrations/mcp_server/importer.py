@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, TooLargeError
+from statehouse._toolkit.batching import batches
 from statehouse.errors import InvalidValueError
-from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.importing.erasures import all_events, erasures_in, last_removal
 from statehouse.integrations.mcp_server.graph import (

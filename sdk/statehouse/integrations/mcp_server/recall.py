@@ -9,14 +9,14 @@ from operator import attrgetter
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse._bridge import Filter, Keys, newest_rows
-from statehouse._search import hints
+from statehouse._client.algorithms.search import hints
 from statehouse._shared.conditions import Condition
 from statehouse._shared.mcp_facts import FACT_PREFIX, fact_in, fact_text
+from statehouse._toolkit.batching import batches
+from statehouse._toolkit.calls import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import fit_name, fit_prefix
 from statehouse.conversations._threads import recency
-from statehouse.integrations._base.batching import batches
 from statehouse.models.state import At
 
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._toolkit.batching import batches
 from statehouse._values.names import RESERVED
-from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.importing.copies import Copy
 from statehouse.integrations._base.migration import Counts

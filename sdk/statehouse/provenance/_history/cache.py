@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from statehouse._toolkit.progress import StageProgress, ignore_progress
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
@@ -23,8 +24,8 @@ from statehouse.conversations.model import Placeholder, Step
 from statehouse.errors import LostValueError, NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN
 from statehouse.integrations.langgraph._decoder.requests import ModelRequest, read_step_record
-from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
+from statehouse.memories import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.gaps import Gaps
@@ -36,7 +37,6 @@ from statehouse.provenance._history.versions import (
     read_values,
 )
 from statehouse.provenance.model import MemoryVersion
-from statehouse.provenance.progress import StageProgress, ignore_progress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Final
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import as_time
 from statehouse.conversations.model import Placeholder
-from statehouse.integrations.langgraph._format import layout, store_layout
+from statehouse.integrations.langgraph._format import layout
+from statehouse.memories import store_layout
 from statehouse.models import Get
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import Agent

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from statehouse._toolkit.progress import StageProgress
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read
@@ -33,7 +34,6 @@ from statehouse.provenance._history.versions import (
     store_commits_by_thread,
     versions_written_by,
 )
-from statehouse.provenance.progress import StageProgress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

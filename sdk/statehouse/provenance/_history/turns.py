@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from statehouse._search.text import text_of
+from statehouse._client.algorithms.search.text import text_of
 from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._attribution.turns import (
     begins_turn,

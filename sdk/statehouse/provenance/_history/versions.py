@@ -11,8 +11,8 @@ from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations.model import CALLING_THREAD, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
+from statehouse.memories import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.model import MemoryVersion
 

@@ -7,17 +7,18 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from statehouse._text_matching import is_only_punctuation
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.progress import StageProgress, ignore_progress
+from statehouse._values.text_matching import is_only_punctuation
 from statehouse.conversations._decoding.decoders import decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.reading import list_paths, read
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Message, Placeholder
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
+from statehouse.memories import store_layout as layout
 from statehouse.models.events import Read
 from statehouse.models.state import Model
 from statehouse.models.text_matches import TextMatch
@@ -33,7 +34,6 @@ from statehouse.provenance._verdicts.matching import (
     searched_part,
 )
 from statehouse.provenance.model import Gap, MemoryVersion, Sentence, Trace
-from statehouse.provenance.progress import StageProgress, ignore_progress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

@@ -15,21 +15,18 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal, get_args
 from uuid import uuid4
 
-from statehouse import _memories as memories
+from statehouse._toolkit.both_clients import for_both_clients
+from statehouse._toolkit.progress import StageProgress
 from statehouse.conversations._attribution.attribution import Key
-from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
     InvalidRequestError,
     NotFoundError,
     PermissionDeniedError,
     TrimmedError,
 )
-from statehouse.integrations.langgraph._format import store_layout as layout
-from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
-from statehouse.models.history import KeyVersion
-from statehouse.models.state import Model, StateResult, as_json, value_to_dict
-from statehouse.provenance._history.versions import address_of
-from statehouse.provenance._repair.committing import (
+from statehouse.memories import editing
+from statehouse.memories import store_layout as layout
+from statehouse.memories.committing import (
     ID_PREFIX,
     REVERT_SUFFIX,
     PlannedWrite,
@@ -41,11 +38,14 @@ from statehouse.provenance._repair.committing import (
     name_of,
     writes_of_run,
 )
+from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
+from statehouse.models.history import KeyVersion
+from statehouse.models.state import Model, StateResult, as_json, value_to_dict
+from statehouse.provenance._history.versions import address_of
 from statehouse.provenance._repair.rewriting import Rewriter, SentenceChange, TextChange
 from statehouse.provenance._verdicts.matching import Matcher, Verdicts, holds_labels
 from statehouse.provenance._verdicts.store import write_verdicts
 from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Sentence, Trace
-from statehouse.provenance.progress import StageProgress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
@@ -92,7 +92,7 @@ class Change:
     action: Action
     options: Mapping[Action, Any]
     restored_version: int
-    _repairs: Mapping[Action, memories.Repair] = field(repr=False, compare=False)
+    _repairs: Mapping[Action, editing.Repair] = field(repr=False, compare=False)
     _texts: Mapping[Action, tuple[TextChange, ...]] = field(repr=False, compare=False)
     guesses: Mapping[str, str] = field(default_factory=dict)
 
@@ -693,7 +693,7 @@ async def _plan_change(
 ) -> Change:
     """Return the change of one memory, with each action that is possible, and `skip` chosen."""
     client = client.with_options(namespace=address.namespace)
-    repairs: dict[Action, memories.Repair] = {}
+    repairs: dict[Action, editing.Repair] = {}
     texts: dict[Action, tuple[TextChange, ...]] = {}
     # Only the application knows what its other keys mean, so those can only be skipped.
     if layout.is_memory(address.agent_id, address.key):
@@ -701,13 +701,13 @@ async def _plan_change(
             corrected = rewriter.corrected(current.value)
             if not same(corrected, current.value):
                 item = (address.agent_id, address.key)
-                repairs[action] = await memories.edit_of(client, item, current, corrected)
+                repairs[action] = await editing.edit_of(client, item, current, corrected)
             texts[action] = rewriter.changes_in(current.value)
         if version_to_restore:
             restore = await _plan_restore(client, address, current, version=version_to_restore)
             if restore is not None:
                 repairs["restore"] = restore
-        repairs["delete"] = memories.Repair(
+        repairs["delete"] = editing.Repair(
             agent_id=address.agent_id, current=current, value=ABSENT, source=current
         )
 
@@ -731,7 +731,7 @@ async def _plan_change(
 
 async def _plan_undo(
     client: AsyncStatehouse, address: Key, current: StateResult, repaired: WrittenVersion
-) -> memories.Repair | None:
+) -> editing.Repair | None:
     """Return the write that undoes a repair's version, or None if the one before it is gone."""
     agent_id, key, at = address.agent_id, address.key, repaired.commit_ts - 1
     try:
@@ -742,17 +742,17 @@ async def _plan_undo(
         return None
     was_deleted = not (before.exists or before.erased or before.trimmed)
     if was_deleted:
-        return memories.Repair(agent_id, current, value=ABSENT, source=current)
+        return editing.Repair(agent_id, current, value=ABSENT, source=current)
     return await _plan_restore(client, address, current, version=repaired.version - 1)
 
 
 async def _plan_restore(
     client: AsyncStatehouse, address: Key, current: StateResult, *, version: int
-) -> memories.Repair | None:
+) -> editing.Repair | None:
     """Return the write that restores a version, or None if that version's value is gone."""
     item = (address.agent_id, address.key)
     try:
-        repair = await memories.plan_restore(client, item, version)
+        repair = await editing.plan_restore(client, item, version)
     except (NotFoundError, TrimmedError):
         return None
     # The write's condition must be the version that was examined here, not one read later.

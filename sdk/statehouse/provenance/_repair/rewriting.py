@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from statehouse._text_matching import is_json_document
+from statehouse._values.text_matching import is_json_document
 from statehouse.conversations._text.sentences import LINE_MARK
 from statehouse.conversations._text.wording import JSON_STRING, replace_text
 from statehouse.errors import InvalidRequestError

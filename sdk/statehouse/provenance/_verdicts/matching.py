@@ -40,7 +40,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from statehouse._text_matching import WORD, is_json_document
+from statehouse._values.text_matching import WORD, is_json_document
 from statehouse.conversations._text.sentences import is_question, split_sentences
 from statehouse.conversations._text.wording import Wording, texts_in
 from statehouse.conversations.model import Message, Placeholder

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
+from statehouse._toolkit.batching import batches
+from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
 from statehouse.conversations._settings import traced_words
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.clients import for_both_clients, raising_abort_cause
-from statehouse.integrations._base.batching import batches
 from statehouse.models.state import StateResult
 from statehouse.provenance._verdicts.matching import Splitter, Verdicts
 

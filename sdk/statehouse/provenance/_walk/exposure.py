@@ -9,7 +9,7 @@ with a draft that may have been streamed, the result is `unknown`.
 from dataclasses import dataclass, field
 from typing import Self
 
-from statehouse._search.text import text_of
+from statehouse._client.algorithms.search.text import text_of
 from statehouse.conversations._chat_history.tool_outcomes import (
     CallOutcome,
     CallStatus,

@@ -13,7 +13,7 @@ origin.
 from typing import Any, NamedTuple
 
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
-from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.memories import store_layout as layout
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.turns import ThreadTurn, TurnMessage
 from statehouse.provenance._history.versions import address_of

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from statehouse._text_matching import WORD
+from statehouse._values.text_matching import WORD
 from statehouse.conversations._text.sentences import is_question
 from statehouse.provenance._history.turns import ThreadTurn
 from statehouse.provenance._verdicts.matching import JudgedSentence, Matcher

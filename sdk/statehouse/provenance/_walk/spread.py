@@ -20,7 +20,7 @@ from typing import NamedTuple
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._decoding.decoders import decoder_of
-from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.memories import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadTurn
 from statehouse.provenance._history.versions import versions_written_by

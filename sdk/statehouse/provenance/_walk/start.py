@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._threads.reading import check_positive
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.memories import store_layout as layout
 from statehouse.models.events import Read
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn, TurnMessage

@@ -16,7 +16,7 @@ from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import PermissionDeniedError
-from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.memories import store_layout as layout
 from statehouse.models.diff import same
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion

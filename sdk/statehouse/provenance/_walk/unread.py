@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from statehouse._toolkit.progress import StageProgress
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.turns import Agent
@@ -20,7 +21,6 @@ from statehouse.provenance._walk.timeline import list_appearances
 from statehouse.provenance._walk.trace_cache import TraceCache
 from statehouse.provenance._walk.word_search import WordSearch
 from statehouse.provenance.model import Trace, time_order
-from statehouse.provenance.progress import StageProgress
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse

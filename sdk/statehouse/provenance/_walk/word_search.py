@@ -11,7 +11,7 @@ walk goes on from that turn.
 
 from collections.abc import Iterator
 
-from statehouse._text_matching import is_only_punctuation
+from statehouse._values.text_matching import is_only_punctuation
 from statehouse.conversations._text.wording import Wording
 from statehouse.provenance._history.cache import SearchHits
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, TurnMessage

@@ -182,7 +182,7 @@ def test_the_fence_costs_a_turn_no_read_and_no_retry(client, monkeypatch, durabi
     bot.say("Before")
     bot.remove()
     # Every read for a fence goes through `fence_at`, and every rejection through `check`.
-    monkeypatch.setattr("statehouse.integrations.langgraph._saver.attempt.fence_at", None)
+    monkeypatch.setattr("statehouse.integrations.langgraph._saver.writing.attempt.fence_at", None)
     monkeypatch.setattr("statehouse.integrations.langgraph._runtime.fences.fence_at", None)
     monkeypatch.setattr("statehouse.integrations._base.fence.Fence.check", None)
     for is_async in (False, True):

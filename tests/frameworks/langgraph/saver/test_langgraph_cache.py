@@ -20,7 +20,7 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
-from statehouse._session import downloads
+from statehouse._client.session import downloads
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
 from statehouse.integrations.langgraph._format.chunks import SHORT_CHUNKS_MAX
 from statehouse.integrations.langgraph._format.layout import (
@@ -29,7 +29,8 @@ from statehouse.integrations.langgraph._format.layout import (
     THREAD_KEYS,
     WRITES,
 )
-from statehouse.integrations.langgraph._saver import deltas, message_lists
+from statehouse.integrations.langgraph._saver import message_lists
+from statehouse.integrations.langgraph._saver.loading import deltas
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.models import Grant
 from statehouse.testing import LocalCluster

@@ -14,7 +14,7 @@ from statehouse.errors import (
     ThreadNotOwnedError,
 )
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver.thread_owner import OwnerCheck
+from statehouse.integrations.langgraph._saver.users.thread_owner import OwnerCheck
 
 from statehouse import forgetting
 

@@ -12,7 +12,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Overwrite, Send
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import untouched
+from statehouse.integrations.langgraph._saver.writing import untouched
 from statehouse.models import Grant
 
 from statehouse import Statehouse

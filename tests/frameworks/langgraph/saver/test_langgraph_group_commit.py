@@ -8,7 +8,7 @@ from langchain_core.messages import AIMessage
 from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.writing import writer
 
 from statehouse import StaleOwnerError, Statehouse, conversations
 

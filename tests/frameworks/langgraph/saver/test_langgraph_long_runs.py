@@ -12,11 +12,11 @@ from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Overwrite, Send
-from statehouse._wire import decode
+from statehouse._client.wire import decode
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format import chunks
 from statehouse.integrations.langgraph._format.layout import CHANNELS
-from statehouse.integrations.langgraph._saver import branching
+from statehouse.integrations.langgraph._saver.writing import branching
 
 from statehouse import TooLargeError
 from tests.frameworks.support.expiry_support import config_of, retention_runner

@@ -10,13 +10,13 @@ from langchain_core.messages import HumanMessage, RemoveMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import _messages_delta_reducer
-from statehouse._calls import erasure
+from statehouse._client.calls import erasure
 from statehouse.cli.main import run
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import LostValueError
 from statehouse.forgetting import _expiry
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import base, current
+from statehouse.integrations.langgraph._saver.writing import base, current
 from statehouse_server.core.limits import ERASURE_ROWS_MAX
 
 from statehouse import AsyncStatehouse, conversations

@@ -29,10 +29,11 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_channels,
     without_inherited,
 )
-from statehouse.integrations.langgraph._saver import rebuilt, undeclared
-from statehouse.integrations.langgraph._saver.cache import GraphCache
+from statehouse.integrations.langgraph._saver.loading import rebuilt
+from statehouse.integrations.langgraph._saver.loading.cache import GraphCache
 from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.writing import undeclared
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.races.node import Node

@@ -15,11 +15,12 @@ from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
-from statehouse._session.session import Session
-from statehouse._wire import decode
+from statehouse._client.session.session import Session
+from statehouse._client.wire import decode
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import INTERRUPT, STOPPED
-from statehouse.integrations.langgraph._saver import cached_rows, listed_chunks, reader
+from statehouse.integrations.langgraph._saver import cached_rows
+from statehouse.integrations.langgraph._saver.loading import listed_chunks, reader
 from statehouse.integrations.langgraph._saver.tagging import Tagger
 
 from statehouse import Statehouse

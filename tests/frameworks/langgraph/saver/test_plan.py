@@ -12,13 +12,13 @@ from statehouse.integrations.langgraph._format.layout import (
     Packed,
     Serialized,
 )
-from statehouse.integrations.langgraph._saver.base import Base, Guards, StoredValues
 from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint
-from statehouse.integrations.langgraph._saver.current import Seeds
-from statehouse.integrations.langgraph._saver.draft import serialize
-from statehouse.integrations.langgraph._saver.plan import DELETES_MAX, Condition, plan
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.transcripts import Append
+from statehouse.integrations.langgraph._saver.writing.base import Base, Guards, StoredValues
+from statehouse.integrations.langgraph._saver.writing.current import Seeds
+from statehouse.integrations.langgraph._saver.writing.draft import serialize
+from statehouse.integrations.langgraph._saver.writing.plan import DELETES_MAX, Condition, plan
 
 from statehouse import TooLargeError
 from tests.frameworks.support.langgraph_support import SaltedCipher

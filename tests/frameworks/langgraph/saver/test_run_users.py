@@ -11,8 +11,8 @@ from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic import BaseModel
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import details_in
 from statehouse.limits import ATTRIBUTES_MAX
+from statehouse.memories.store_layout import details_in
 
 from statehouse import AsyncStatehouse, ThreadNotOwnedError, conversations, forgetting
 

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
-from statehouse._session.session import Session
+from statehouse._client.session.session import Session
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.writing import writer
 
 from statehouse import ConflictError
 
-README = Path(writer.__file__).with_name("README.md")
+README = Path(writer.__file__).parents[1] / "README.md"
 
 
 def put(saver, number, letters, *, parent):

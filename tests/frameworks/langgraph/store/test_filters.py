@@ -13,14 +13,14 @@ import pytest
 from langgraph.graph import START, StateGraph
 from langgraph.store.base import PutOp
 from langgraph.store.postgres import PostgresStore
-from statehouse._bridge import write_encoded
-from statehouse._session import session
+from statehouse._client.session import session
 from statehouse._shared.conditions import compile_conditions
+from statehouse._toolkit.calls import write_encoded
 from statehouse._values.codec import Encoded
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._format.store_layout import item_address
 from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.items import as_object, stored_form
+from statehouse.memories.store_layout import item_address
 from statehouse.models import Grant
 
 from statehouse import InvalidRequestError, PermissionDeniedError, Statehouse

@@ -5,7 +5,8 @@ from uuid import uuid4
 
 import pytest
 from langgraph.store.base import PutOp
-from statehouse._calls import search_index, selection
+from statehouse._client.calls import selection
+from statehouse._client.calls.search import search_index
 from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import Statehouse

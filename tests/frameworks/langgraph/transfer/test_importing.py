@@ -17,7 +17,7 @@ from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.writing import writer
 
 from statehouse import UnavailableError, provenance
 from tests.frameworks.support.conversation_data import ReversingCipher

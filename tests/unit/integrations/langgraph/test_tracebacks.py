@@ -3,7 +3,7 @@
 import traceback
 
 import pytest
-from statehouse.integrations.langgraph._saver.tracebacks import format_without_messages
+from statehouse.integrations.langgraph._saver.recording.tracebacks import format_without_messages
 
 KEY = "sk-made-up-key"
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
-from statehouse._calls import search_index
+from statehouse._client.calls.search import search_index
 from statehouse.errors import ManagedKeyError
 from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory, point

@@ -6,7 +6,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from statehouse._calls import reads
+from statehouse._client.calls import reads
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving

@@ -8,7 +8,7 @@ from random import Random
 
 import msgspec
 import pytest
-from statehouse._search.words import WordIndex
+from statehouse._client.algorithms.search.words import WordIndex
 from statehouse._shared import conditions, store_items, words
 from statehouse_proto.v2.state_pb2 import ScanRequest, ScanResponse
 from statehouse_server.core.errors import Reason, RequestError

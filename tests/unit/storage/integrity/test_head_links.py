@@ -4,8 +4,8 @@ import io
 from contextlib import closing
 
 import pytest
-from statehouse._wire.decode import event_of
-from statehouse.cli import history_file
+from statehouse._client.wire.decode import event_of
+from statehouse.cli.common import history_file
 from statehouse.models import Head
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import codec

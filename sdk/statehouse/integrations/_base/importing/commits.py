@@ -5,7 +5,7 @@ from typing import Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StaleOwnerError
 from statehouse._shared import markers
-from statehouse.conversations.clients import raising_abort_cause
+from statehouse._toolkit.both_clients import raising_abort_cause
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.migration import Counts

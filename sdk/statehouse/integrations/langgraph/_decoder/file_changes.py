@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations import list_paths
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._files import FILES, files_in, is_files
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import INPUT, Placeholder, Step
 from statehouse.integrations.langgraph._decoder.changes import MessageChannel
 from statehouse.integrations.langgraph._decoder.files import (

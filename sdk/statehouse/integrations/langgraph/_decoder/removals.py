@@ -14,8 +14,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Message, Placeholder, Step
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.changes import Change, MessageChannel

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
@@ -19,7 +20,6 @@ from statehouse.conversations._formats.content import (
 )
 from statehouse.conversations._threads.last_answer import page_answer
 from statehouse.conversations._threads.reading import read as read_conversation
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     TEXT_BLOCK,
     Conversation,

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from statehouse._text_matching import WORD
+from statehouse._values.text_matching import WORD
 from statehouse.conversations.credentials import is_credential, redacted
 from statehouse.conversations.model import Placeholder
 

@@ -1,1 +1,1 @@
-"""What is stored: the keys and records of threads and memories, and LangGraph's SQL tables."""
+"""What is stored: the keys and records of threads, and LangGraph's SQL tables."""

@@ -19,16 +19,16 @@ from langgraph.pregel import NodeBuilder, Pregel
 from langgraph.types import Overwrite, StateSnapshot
 
 from statehouse import InvalidRequestError, PermissionDeniedError, StaleOwnerError, conversations
-from statehouse._bridge import inline_view, run_inline
+from statehouse._toolkit.both_clients import raising_abort_cause
+from statehouse._toolkit.views import inline_view, run_inline
 from statehouse.conversations._text.wording import Wording, replace_text
-from statehouse.conversations.clients import raising_abort_cause
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.layout import SENDS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._repair import state_text
 from statehouse.integrations.langgraph._runtime.context import config_with_saver
-from statehouse.integrations.langgraph._saver.amendment import ThreadChangedError
 from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
+from statehouse.integrations.langgraph._saver.writing.amendment import ThreadChangedError
 
 _NODE: Final = "statehouse_correction"
 _REMOVED: Final = "[removed]"

@@ -15,8 +15,8 @@ from typing import Any, Final, TypedDict
 from langgraph.checkpoint.memory import InMemorySaver
 
 from statehouse import AsyncStatehouse, StatehouseError
-from statehouse._bridge import run_blocking
 from statehouse._shared.extras import FRAMEWORK_VERSIONS, upgrade_advice
+from statehouse._toolkit.views import run_blocking
 from statehouse.integrations.langgraph._runtime import context, runs
 
 SUPPORTED_VERSIONS: Final = "langgraph" + FRAMEWORK_VERSIONS["langgraph"]["langgraph"]

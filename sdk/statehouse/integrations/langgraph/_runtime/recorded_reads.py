@@ -18,20 +18,20 @@ from statehouse import (
     PermissionDeniedError,
     StateResult,
 )
-from statehouse._bridge import Location, location_of
+from statehouse._toolkit.calls import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.fence import Fence, fence_at_last_value
 from statehouse.integrations.langgraph._format.layout import BACKGROUND_TASKS, NEWEST, GraphKeys
-from statehouse.integrations.langgraph._format.store_layout import WRITER_NAME_CHARS_MAX
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._runtime import context, memory_managers, runs
 from statehouse.integrations.langgraph._runtime.context import GraphTask, settings_of
 from statehouse.integrations.langgraph._runtime.fences import run_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs, Task
+from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
 
 _logger = logging.getLogger("statehouse")
 

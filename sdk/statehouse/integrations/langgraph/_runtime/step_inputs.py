@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
-from statehouse._bridge import Location
 from statehouse._shared import markers
+from statehouse._toolkit.calls import Location
 from statehouse.conversations.model import CALLING_THREAD, STORE_WRITES
 from statehouse.integrations.langgraph._format.layout import GraphKeys
-from statehouse.integrations.langgraph._format.store_layout import WRITER_NAME_CHARS_MAX
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
+from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
 
 SIZE_MAX: Final = 100_000
 """The maximum total of buffered tasks and reads. Abandoned runs and background work leave some."""

@@ -1,1 +1,1 @@
-"""The checkpointer. `saver` has LangGraph's methods, `writer` commits, and `reader` loads."""
+"""The checkpointer. `saver` has LangGraph's methods, and each folder one of its jobs."""

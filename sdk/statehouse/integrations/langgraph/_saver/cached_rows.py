@@ -12,9 +12,9 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 import msgspec
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse._bridge import ALL_VALUES, read_changed, read_encoded
+from statehouse._toolkit.batching import batches, query_bytes
+from statehouse._toolkit.calls import ALL_VALUES, read_changed, read_encoded
 from statehouse._values.codec import Encoded, encode
-from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.layout import Lineage
 from statehouse.models.state import us_of_datetime
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
-from statehouse.integrations._base.batching import to_bytes
+from statehouse._toolkit.batching import to_bytes
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import (
     BRANCH,

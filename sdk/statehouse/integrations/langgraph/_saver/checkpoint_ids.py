@@ -12,7 +12,7 @@ from typing import Final
 from langgraph.checkpoint.base import id as ids
 
 from statehouse import AsyncStatehouse, InvalidRequestError
-from statehouse._bridge import sleep
+from statehouse._toolkit.views import sleep
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._saver.parent import Surroundings
 

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
-from statehouse.integrations._base.batching import to_bytes
+from statehouse._toolkit.batching import to_bytes
 from statehouse.integrations.langgraph._format.layout import (
     LANGUAGE,
     PLAIN_JSON,

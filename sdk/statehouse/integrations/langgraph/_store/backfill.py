@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from statehouse import AsyncStatehouse
-from statehouse._search import same_model
-from statehouse._search.refusals import BATCH_RECORDS
+from statehouse._client.algorithms.search import same_model
+from statehouse._client.algorithms.search.refusals import BATCH_RECORDS
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.integrations.langgraph._store import writer
 from statehouse.integrations.langgraph._store.index import StoreIndex

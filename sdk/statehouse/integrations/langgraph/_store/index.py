@@ -7,14 +7,14 @@ from typing import Any, Final
 from langgraph.store.base import ensure_embeddings
 
 from statehouse import Embedder, InvalidRequestError, StateResult
-from statehouse._search import hints
-from statehouse._search.refusals import Accepted, Unembedded, embed_accepted
-from statehouse.integrations.langgraph._format.store_layout import is_item, memory_name
+from statehouse._client.algorithms.search import hints
+from statehouse._client.algorithms.search.refusals import Accepted, Unembedded, embed_accepted
 from statehouse.integrations.langgraph._store.items import (
     StoredItem,
     searchable_text,
     texts_by_field,
 )
+from statehouse.memories.store_layout import is_item, memory_name
 from statehouse.models import Embedding
 
 _MODES: Final = ("semantic", "hybrid")

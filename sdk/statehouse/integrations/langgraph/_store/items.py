@@ -14,11 +14,12 @@ from langgraph.store.base import Item, get_text_at_path
 
 from statehouse import StateResult
 from statehouse._shared.store_items import item_text
+from statehouse._toolkit.batching import encoded
 from statehouse._values import converter
 from statehouse._values.embedding import COMPONENT_BYTES
 from statehouse._values.layouts import check_layout
-from statehouse.integrations._base.batching import encoded
-from statehouse.integrations.langgraph._format.store_layout import (
+from statehouse.limits import TTL_US_MAX, TTL_US_MIN
+from statehouse.memories.store_layout import (
     VECTOR_FIELDS,
     Namespace,
     attachment_of,
@@ -28,7 +29,6 @@ from statehouse.integrations.langgraph._format.store_layout import (
     item_address,
     item_names,
 )
-from statehouse.limits import TTL_US_MAX, TTL_US_MIN
 from statehouse.models import Attached, Embedding
 
 AnyItem = TypeVar("AnyItem", bound=Item)

@@ -10,9 +10,12 @@ from typing import Final
 from langgraph.store.base import ListNamespacesOp
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse._bridge import list_paths
+from statehouse._toolkit.calls import list_paths
 from statehouse._values.names import is_shortened
-from statehouse.integrations.langgraph._format.store_layout import (
+from statehouse.integrations.langgraph._store.filters import matches
+from statehouse.integrations.langgraph._store.items import StoredItem
+from statehouse.integrations.langgraph._store.reader import keys_of
+from statehouse.memories.store_layout import (
     AGENTS,
     Namespace,
     has_names_in_record,
@@ -20,9 +23,6 @@ from statehouse.integrations.langgraph._format.store_layout import (
     item_names,
     key_prefix,
 )
-from statehouse.integrations.langgraph._store.filters import matches
-from statehouse.integrations.langgraph._store.items import StoredItem
-from statehouse.integrations.langgraph._store.reader import keys_of
 
 _DELIMITER: Final = ":"
 """Ends the namespace in an item's key."""

@@ -7,19 +7,14 @@ from typing import Any, NamedTuple
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse._bridge import search_agents
-from statehouse._search import hints
+from statehouse._client.algorithms.search import hints
 from statehouse._shared.conditions import compile_conditions
-from statehouse.integrations.langgraph._format.store_layout import (
-    AGENTS,
-    agent_of,
-    has_names_in_record,
-    key_prefix,
-)
+from statehouse._toolkit.calls import search_agents
 from statehouse.integrations.langgraph._store import reader
 from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
+from statehouse.memories.store_layout import AGENTS, agent_of, has_names_in_record, key_prefix
 
 
 class Match(NamedTuple):

@@ -26,11 +26,10 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse._toolkit.batching import ConcurrentCalls
 from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
-from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
 from statehouse.integrations.langgraph._format.sql_setup import SqlReplacement
-from statehouse.integrations.langgraph._format.store_layout import VECTOR_FIELDS
 from statehouse.integrations.langgraph._runtime.compat import validate_op_namespace
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep, Tracker
 from statehouse.integrations.langgraph._store import backfill, reader, search
@@ -38,6 +37,7 @@ from statehouse.integrations.langgraph._store import writer as store_writer
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, copy_result
 from statehouse.integrations.langgraph._store.namespaces import list_namespaces
+from statehouse.memories.store_layout import VECTOR_FIELDS
 from statehouse.models import Backfill
 
 

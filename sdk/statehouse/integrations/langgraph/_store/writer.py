@@ -17,20 +17,13 @@ from statehouse import (
     StateResult,
 )
 from statehouse._shared import markers
+from statehouse._toolkit.batching import batches
 from statehouse._values import codec
 from statehouse._values.names import fit_name
 from statehouse._values.retry_key import RetryKey
 from statehouse.errors import IdempotencyKeyError
-from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations._base.fence import Fences, commit_memory
-from statehouse.integrations.langgraph._format.store_layout import (
-    BACKFILL_REASON,
-    STORE_ACTOR,
-    USERS,
-    VECTOR_FIELDS,
-    item_address,
-)
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
 from statehouse.integrations.langgraph._store.items import (
     StoredItem,
@@ -40,6 +33,13 @@ from statehouse.integrations.langgraph._store.items import (
     to_json,
 )
 from statehouse.limits import ATTACHMENT_BYTES_MAX
+from statehouse.memories.store_layout import (
+    BACKFILL_REASON,
+    STORE_ACTOR,
+    USERS,
+    VECTOR_FIELDS,
+    item_address,
+)
 from statehouse.models import Embedding
 
 

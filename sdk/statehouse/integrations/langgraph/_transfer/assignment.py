@@ -14,9 +14,9 @@ from typing import Final
 
 from statehouse import AsyncStatehouse
 from statehouse._shared import markers
+from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value
-from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.conversations.model import ASSIGNMENT_REASON, THREAD_DELETED
 from statehouse.errors import ConflictError, NotFoundError
 from statehouse.integrations.langgraph._decoder.users import read_state_users

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._values.formatting import counted
 from statehouse.conversations._threads.text_search import text_of_value
-from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Step
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._decoder.request_summary import has_answer

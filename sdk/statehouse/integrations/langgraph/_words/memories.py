@@ -14,9 +14,9 @@ from statehouse.conversations._attribution.causes import text_of
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations.model import Step
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.integrations.langgraph._format.store_layout import memory_name
 from statehouse.integrations.langgraph._words.matching import Matcher
 from statehouse.integrations.langgraph._words.model import Finding, MemoryWrite, Passage, node_of
+from statehouse.memories.store_layout import memory_name
 from statehouse.models.events import Read, format_metadata
 from statehouse.models.history import KeyVersion
 

@@ -17,7 +17,6 @@ from statehouse.integrations.langgraph._decoder.functional import RETURN
 from statehouse.integrations.langgraph._decoder.graph import GraphReader
 from statehouse.integrations.langgraph._decoder.state import read_state
 from statehouse.integrations.langgraph._format.layout import SENDS
-from statehouse.integrations.langgraph._format.store_layout import memory_name
 from statehouse.integrations.langgraph._words.matching import (
     Matcher,
     best_of,
@@ -26,6 +25,7 @@ from statehouse.integrations.langgraph._words.matching import (
 from statehouse.integrations.langgraph._words.memories import EarlierVersions, Reading
 from statehouse.integrations.langgraph._words.model import Finding, Kind, Passage, node_of
 from statehouse.integrations.langgraph._words.steps import ThreadSteps, is_whole_run
+from statehouse.memories.store_layout import memory_name
 from statehouse.models.events import Read
 
 

@@ -16,11 +16,6 @@ from statehouse import AsyncStatehouse
 from statehouse.errors import AgentNotFoundError, LostValueError
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format.layout import GraphKeys
-from statehouse.integrations.langgraph._format.store_layout import (
-    Namespace,
-    item_address,
-    namespace_name,
-)
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._store.items import StoredItem
 from statehouse.integrations.langgraph._transfer.exporter.receipts import Receipt
@@ -30,6 +25,7 @@ from statehouse.integrations.langgraph._transfer.exporter.threads import has_oth
 from statehouse.integrations.langgraph._transfer.importer.store import is_same
 from statehouse.integrations.langgraph._transfer.importer.store_table import StoreTable
 from statehouse.integrations.langgraph._transfer.importer.tables import SaverTables
+from statehouse.memories.store_layout import Namespace, item_address, namespace_name
 
 _NAMES_SHOWN_MAX: Final = 10
 _PAGE_SIZE: Final = 500

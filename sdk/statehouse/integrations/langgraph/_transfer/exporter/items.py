@@ -11,13 +11,9 @@ from statehouse import AsyncStatehouse
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations.langgraph._format import sql_vectors
-from statehouse.integrations.langgraph._format.store_layout import (
-    VECTOR_FIELDS,
-    is_item,
-    memory_name,
-)
 from statehouse.integrations.langgraph._store.items import StoredItem
 from statehouse.integrations.langgraph._transfer.exporter.store import TargetStore
+from statehouse.memories.store_layout import VECTOR_FIELDS, is_item, memory_name
 
 _PAGE_SIZE: Final = 500
 _BACKFILL: Final = "call backfill_embeddings() of your StatehouseStore, and export again"

@@ -12,13 +12,13 @@ from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
-from statehouse.integrations.langgraph._format.store_layout import AGENTS, is_memory
 from statehouse.integrations.langgraph._transfer.exporter.comparison import Differences, compare
 from statehouse.integrations.langgraph._transfer.exporter.items import copy_items
 from statehouse.integrations.langgraph._transfer.exporter.savers import TargetSaver, open_saver
 from statehouse.integrations.langgraph._transfer.exporter.source import SourceThread
 from statehouse.integrations.langgraph._transfer.exporter.store import TargetStore
 from statehouse.integrations.langgraph._transfer.exporter.threads import copy_thread
+from statehouse.memories.store_layout import AGENTS, is_memory
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 
 _NEXT_STEP: Final = (

@@ -38,8 +38,8 @@ from statehouse.integrations.langgraph._format.layout import (
     without_inherited,
     without_value,
 )
-from statehouse.integrations.langgraph._saver import rebuilt
-from statehouse.integrations.langgraph._saver.reader import (
+from statehouse.integrations.langgraph._saver.loading import rebuilt
+from statehouse.integrations.langgraph._saver.loading.reader import (
     DECODING_ERRORS,
     ancestors,
     read_channels,

@@ -16,9 +16,9 @@ from langgraph.store.sqlite.base import VECTOR_MIGRATIONS
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations.langgraph._format import sql_vectors
 from statehouse.integrations.langgraph._format.sql_vectors import Vector
-from statehouse.integrations.langgraph._format.store_layout import Namespace
 from statehouse.integrations.langgraph._store.items import StoredItem
 from statehouse.integrations.langgraph._transfer.importer.store import is_same
+from statehouse.memories.store_layout import Namespace
 
 _SAME_VECTOR_COSINE: Final = 0.99999
 """Allows for the rounding to our 16-bit integers, and to pgvector's `halfvec`."""

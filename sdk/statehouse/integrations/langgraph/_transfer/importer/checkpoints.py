@@ -43,25 +43,26 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS
-from statehouse.integrations.langgraph._saver import rebuilt, writer
-from statehouse.integrations.langgraph._saver.base import read_base
 from statehouse.integrations.langgraph._saver.checkpoint import (
     Checkpoint,
     GraphState,
     delta_versions,
     value_versions,
 )
-from statehouse.integrations.langgraph._saver.group_commit import takes_results, task_result
-from statehouse.integrations.langgraph._saver.parent import Parent
-from statehouse.integrations.langgraph._saver.plan import plan
-from statehouse.integrations.langgraph._saver.reader import (
+from statehouse.integrations.langgraph._saver.loading import rebuilt
+from statehouse.integrations.langgraph._saver.loading.reader import (
     Match,
     ancestors,
     read_channels,
     read_chunks,
 )
+from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger, no_tag
+from statehouse.integrations.langgraph._saver.writing import writer
+from statehouse.integrations.langgraph._saver.writing.base import read_base
+from statehouse.integrations.langgraph._saver.writing.group_commit import takes_results, task_result
+from statehouse.integrations.langgraph._saver.writing.plan import plan
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.tables import (
     Original,

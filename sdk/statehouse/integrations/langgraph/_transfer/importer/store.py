@@ -20,14 +20,6 @@ from statehouse.integrations._base.importing.erasures import ErasedItems
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format import sql_vectors
 from statehouse.integrations.langgraph._format.sql_vectors import Vector, to_embedding
-from statehouse.integrations.langgraph._format.store_layout import (
-    AGENTS,
-    STORE_ACTOR,
-    VECTOR_FIELDS,
-    is_item,
-    item_address,
-    memory_name,
-)
 from statehouse.integrations.langgraph._store.items import StoredItem, server_ttl, stored_form
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
@@ -39,6 +31,14 @@ from statehouse.integrations.langgraph._transfer.importer.store_table import Ite
 from statehouse.integrations.langgraph._transfer.importer.takeover import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.workers import Step, Workers
 from statehouse.limits import ATTACHMENT_BYTES_MAX
+from statehouse.memories.store_layout import (
+    AGENTS,
+    STORE_ACTOR,
+    VECTOR_FIELDS,
+    is_item,
+    item_address,
+    memory_name,
+)
 from statehouse.models import Attached, Embedding
 
 _IMPORTED: Final = "imported"

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from statehouse.integrations._base.database import Database, digest_of, utc
 from statehouse.integrations.langgraph._format import sql_vectors
-from statehouse.integrations.langgraph._format.store_layout import Namespace
+from statehouse.memories.store_layout import Namespace
 
 
 class ItemRow(NamedTuple):

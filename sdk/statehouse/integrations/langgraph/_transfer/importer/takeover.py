@@ -18,7 +18,7 @@ from statehouse.errors import TrimmedError
 from statehouse.integrations._base.importing.sources import SourceRecord, StoredRecord
 from statehouse.integrations._base.migration import Progress, RefusedError
 from statehouse.integrations.langgraph._format.layout import THREAD_CORRECTED
-from statehouse.integrations.langgraph._format.store_layout import BACKFILL_REASON, STORE_ACTOR
+from statehouse.memories.store_layout import BACKFILL_REASON, STORE_ACTOR
 from statehouse.models.events import ReplayEvent
 
 _OPERATOR_REASONS: Final = (IMPORT_REASON, ASSIGNMENT_REASON, THREAD_CORRECTED, BACKFILL_REASON)

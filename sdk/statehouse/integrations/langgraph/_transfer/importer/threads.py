@@ -20,7 +20,6 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     time_of_id,
 )
-from statehouse.integrations.langgraph._format.store_layout import AGENTS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._format.user_field import UserField
 from statehouse.integrations.langgraph._saver.tagging import NAME
@@ -43,6 +42,7 @@ from statehouse.integrations.langgraph._transfer.importer.tables import (
     SaverTables,
 )
 from statehouse.integrations.langgraph._transfer.importer.takeover import ImportRecord
+from statehouse.memories.store_layout import AGENTS
 from statehouse.models.events import LeaseChange, ReplayEvent
 
 

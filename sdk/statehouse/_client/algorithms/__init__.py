@@ -1,0 +1,1 @@
+"""What the client computes by itself. Nothing here calls a node."""

@@ -1,0 +1,74 @@
+"""Streams an agent's records with their TTLs, holding one message at a time."""
+
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from datetime import timedelta
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._client.calls import reads
+from statehouse._client.session.session import Session, is_stale
+from statehouse._client.wire import decode
+from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.models.state import StateResult
+
+
+class _ScanPosition:
+    """How far a scan has been read. It resumes at the commit of its first message."""
+
+    def __init__(self, request: state.ScanRequest) -> None:
+        self._request = request
+        self._count = 0
+
+    def next_request(self) -> state.ScanRequest:
+        return self._request
+
+    def new_items(self, response: state.ScanResponse) -> list[state.ScanResponse] | None:
+        if not response.records:
+            return None
+        self._request.at.commit_ts = response.served_at
+        self._request.page.after = response.records[-1].key
+        self._count += len(response.records)
+        return [response]
+
+    def resume_point(self) -> int:
+        return self._count
+
+    def describe(self) -> str:
+        return f"the scan of {self._request.agent_id!r}"
+
+
+async def records_with_ttls(
+    session: Session, request: state.ScanRequest
+) -> AsyncGenerator[Iterable[tuple[StateResult, timedelta | None]], None]:
+    """Yield batches of live records, each with the TTL that it was written with."""
+    stream = session.resume("Scan", _ScanPosition(request), stale=is_stale(request))
+    async with aclosing(stream):
+        async for (response,) in stream:
+            records, served_at = response.records, response.served_at
+            if response.has_ttls:
+                ttls = reads.ttls_of(records)
+            else:
+                ttls = await _read_ttls(session, request, [record.key for record in records])
+            yield [
+                (decode.result_of(record, served_at), ttls.get(record.key)) for record in records
+            ]
+
+
+async def _read_ttls(
+    session: Session, scan: state.ScanRequest, keys: list[str]
+) -> dict[str, timedelta]:
+    """Read the TTLs that a node of 0.15.0 has left out."""
+    ttls: dict[str, timedelta] = {}
+    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
+        request = state.GetManyRequest(
+            namespace=scan.namespace,
+            agent_id=scan.agent_id,
+            keys=keys[start : start + GET_MANY_KEYS_MAX],
+            at=scan.at,
+            consistency=scan.consistency,
+            preview_bytes=0,
+            with_ttl=True,
+        )
+        ttls |= await reads.get_ttls(session, request)
+    return ttls

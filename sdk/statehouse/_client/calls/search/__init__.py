@@ -1,0 +1,1 @@
+"""Searches an agent by keywords or by meaning, in the node or in an index."""

@@ -1,0 +1,1 @@
+"""Buffers a transaction, and commits it exactly once."""

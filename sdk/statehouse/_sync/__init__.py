@@ -1,2 +1,0 @@
-# Generated from _async/__init__.py by scripts/tools/generate_sync.py; do not edit.
-"""The blocking client."""

@@ -1,0 +1,1 @@
+"""The commands, and the parts that belong to one of them. `cli.main` lists them."""

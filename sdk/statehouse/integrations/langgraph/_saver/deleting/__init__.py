@@ -1,0 +1,1 @@
+"""Deletes, prunes, rewinds and erases threads."""

@@ -1,0 +1,1 @@
+"""Finds checkpoints, and loads their values and pending writes."""

@@ -1,0 +1,1 @@
+"""Records model calls and tracebacks in the commits that a run makes anyway."""

@@ -1,0 +1,1 @@
+"""Stores a checkpoint or a task's writes: `base`, `plan`, `writer`. See ../README.md."""
