@@ -51,8 +51,8 @@ jobs:
       - run: pip install --requirement requirements-dev.lock ./sdk
       - run: statehousectl --help && statehousectl console --help
       - run: >-
-          python -m pytest tests/unit/sdk/test_client.py tests/unit/sdk/test_async_client.py
-          tests/unit/sdk/test_shared_loop.py tests/unit/console/test_formatting.py
+          python -m pytest tests/unit/sdk/client/test_client.py tests/unit/sdk/client/test_async_client.py
+          tests/unit/sdk/client/test_shared_loop.py tests/unit/console/test_formatting.py
 
   typescript:
     strategy:

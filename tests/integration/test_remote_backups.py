@@ -18,7 +18,7 @@ from tests.helpers.consensus_cluster import free_addresses
 from tests.helpers.machines import Machines
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.seaweedfs import seaweedfs
-from tests.unit.sdk.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
+from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
 

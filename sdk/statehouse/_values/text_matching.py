@@ -9,7 +9,7 @@ Features need different rules, which this module keeps together, in this order:
 For 2 and 3 the client does not read everything. It asks the node where the text may be,
 and applies its own rule only there. So **the node must find whatever the client would match**,
 or a result is silently incomplete. The last part of this module says what to ask the node, and
-tests/unit/sdk/test_text_matching.py checks that promise against the node's matcher.
+tests/unit/sdk/values/test_text_matching.py checks that promise against the node's matcher.
 """
 
 import json

@@ -217,6 +217,6 @@ async def use(client: Statehouse, other: AsyncStatehouse) -> None:
 """
     )
     command = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(program)]
-    root = Path(__file__).parents[3]
+    root = Path(__file__).parents[4]
     result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout

@@ -8,7 +8,7 @@ import pytest
 from statehouse._shared.backup_format import BackupError, Manifest, Writer
 from statehouse._shared.backup_stream import StreamReader
 
-from tests.unit.sdk.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
+from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
 
 ROWS = b"rows" * 300
 

@@ -19,7 +19,7 @@ MANIFEST_FIELDS = {
 
 @pytest.fixture(autouse=True)
 def arbitrary_content(monkeypatch):
-    """These tests are about the archive. tests/unit/cli/test_backup.py has real tables."""
+    """These tests are about the archive. tests/unit/cli/commands/test_backup.py has real tables."""
     monkeypatch.setattr(rocksdb_files, "check_content", lambda name, file: None)
 
 

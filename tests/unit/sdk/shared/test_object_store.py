@@ -7,7 +7,7 @@ from obstore.store import MemoryStore
 from statehouse._shared.backup_format import Manifest, Reader, Writer
 from statehouse._shared.object_store import Bucket, ObjectPath, ObjectStoreError
 
-from tests.unit.sdk.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
+from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 
 SST_COUNT = 50
 SST_BYTES = 5000

@@ -11,7 +11,7 @@ import pytest
 from statehouse._shared import backup_format as backup_file
 from statehouse._shared.backup_format import FORMAT, BackupError, Manifest, Reader, Writer, resume
 
-from tests.unit.sdk.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
+from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
 
 
 def write(path, content=b"rows" * 1000):

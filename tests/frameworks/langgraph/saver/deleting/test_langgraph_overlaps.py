@@ -286,7 +286,7 @@ def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, c
                     tx.delete("t", operation.key)
     assert not is_readable(graph, THREAD)
 
-    changelog = (Path(__file__).parents[4] / "CHANGELOG.md").read_text("utf-8")
+    changelog = (Path(__file__).parents[5] / "CHANGELOG.md").read_text("utf-8")
     section = changelog.partition("### Check after upgrading from 0.11.0")[2]
     recipe = section.partition("```python\n")[2].partition("```")[0]
     exec(recipe, {"client": client, "graph": graph})  # the documented code

@@ -13,7 +13,7 @@ from statehouse_proto.v2.cluster_pb2 import ROLE_LEADER, StatusResponse
 
 from tests.helpers.statuses import GIB, MEMBERS, member, node_status, survey
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[5]
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 RULES = {
     rule.split()[0]: rule

@@ -156,7 +156,7 @@ def test_a_listed_form_is_not_found(statehouse, text, make_value, expected):
 
 
 def test_the_docs_list_exactly_these_forms():
-    page = (Path(__file__).parents[3] / "docs/sdk/search.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/sdk/search.md").read_text("utf-8")
     section = page.partition("### What is not found")[2].partition("\n#")[0]
     _heading, *rows = [line for line in section.splitlines() if line.startswith("| ")]
     assert [row.split(" | ")[0].removeprefix("| ") for row in rows] == list(NOT_FOUND)

@@ -15,7 +15,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Statehouse
 
-DOCS = Path(__file__).parents[4] / "docs"
+DOCS = Path(__file__).parents[5] / "docs"
 GUEST = {"configurable": {"thread_id": "guest"}}
 HONEST = {"configurable": {"thread_id": "honest"}}
 

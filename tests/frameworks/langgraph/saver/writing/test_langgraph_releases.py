@@ -40,7 +40,7 @@ from tests.frameworks.races.node import Node
 from tests.frameworks.support.langgraph_support import THREAD, SaltedCipher
 from tests.frameworks.support.pruning_support import HookedSaver
 
-CHANGELOG = Path(__file__).parents[4] / "CHANGELOG.md"
+CHANGELOG = Path(__file__).parents[5] / "CHANGELOG.md"
 PLAIN = Annotated[list, operator.add]
 SERDE = EncryptedSerializer(SaltedCipher())
 
@@ -335,7 +335,7 @@ async def test_retention_keeps_a_channel_of_encrypted_sqlite(tmp_path, lacked, f
             await asyncio.to_thread(take_turns, release(saver), [3], ["log"])
             await node.trim([node.client])
             assert await asyncio.to_thread(files_of, saver) == [0]
-        serde = "tests.frameworks.langgraph.saver.test_langgraph_releases:SERDE"
+        serde = "tests.frameworks.langgraph.saver.writing.test_langgraph_releases:SERDE"
         result = await transfer(cli.export, tmp_path / "new.sqlite", node.address, "--serde", serde)
     assert result.exit_code == 0, result.output
     with sqlite_saver(tmp_path / "new.sqlite", SERDE) as exported:

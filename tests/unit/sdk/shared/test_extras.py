@@ -12,7 +12,7 @@ from statehouse._shared import extras
 from statehouse._shared.extras import FRAMEWORK_VERSIONS, MissingDependencyError, requires_extra
 from statehouse.testing import Server
 
-SDK = Path(__file__).resolve().parents[3] / "sdk"
+SDK = Path(__file__).resolve().parents[4] / "sdk"
 DECLARED = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 FRAMEWORKS = [(extra, name) for extra, versions in FRAMEWORK_VERSIONS.items() for name in versions]
 
