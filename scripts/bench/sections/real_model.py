@@ -1,7 +1,7 @@
 """Traces three wrong facts in a small corpus that a real model wrote.
 
-A simulated person who knows the corpus's labels answers every question without error. The results
-are scored by what the bot returned, and by LangGraph's own API.
+The corpus is model-labelled, and a simulated person answers every question from those labels. The
+results are scored by what the bot returned, and by LangGraph's own API.
 """
 
 from collections.abc import Iterable, Iterator

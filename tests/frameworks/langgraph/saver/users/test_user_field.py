@@ -516,7 +516,6 @@ def test_a_thread_that_changed_after_the_preview_is_examined_again(client):
 
 
 def test_the_example_in_the_guide(client):
-    page = (Path(__file__).parents[5] / "docs/integrations/langgraph.md").read_text("utf-8")
-    section = page.partition("## A thread's user")[2]
-    exec(section.partition("```python\n")[2].partition("```")[0], {})
+    page = (Path(__file__).parents[5] / "docs/sdk/users.md").read_text("utf-8")
+    exec(page.partition("```python\n")[2].partition("```")[0], {})
     assert users(client) == {"visit-1": ["7"]}
