@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 from statehouse.models import Grant
 
+from statehouse import PermissionDeniedError
 from tests.helpers.console import Browser, get, link_in, running_console
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -81,6 +82,15 @@ def test_every_readable_agent_is_listed_once_and_newest_first(secure, user, patt
     assert sorted(names) == sorted(expected)
     tickets = [name for name in names if name in TICKETS]
     assert tickets == [TICKETS[0], *sorted(tickets[1:], reverse=True)]
+
+
+def test_the_node_lists_only_readable_agents_and_refuses_an_unreadable_namespace(secure):
+    secure.create_user("lister", Grant.on("support/ticket", "read"), Grant.on("default/*", "write"))
+    with secure.client("lister") as client:
+        recent = client.with_options(namespace="support").activity.recent_agents()
+        assert [agent.agent_id for agent in recent.agents] == ["ticket"]
+        with pytest.raises(PermissionDeniedError, match=r"read default/\*"):
+            client.activity.recent_agents()
 
 
 def test_a_run_says_if_some_of_the_users_agents_were_not_searched(secure):

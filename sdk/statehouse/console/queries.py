@@ -22,7 +22,6 @@ from statehouse import (
 from statehouse._client.session.downloads import without_large_previews
 from statehouse._toolkit.views import run_in_worker
 from statehouse.console import timeline
-from statehouse.console.readable_agents import MAX_CHARACTER, ReadableAgents
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
 from statehouse.conversations._threads.deleted import Deletion, find_deletion
@@ -63,6 +62,8 @@ KEY_GROUPS_MAX: Final = 40
 RUNS_PER_PAGE: Final = 40
 AGENTS_PER_PAGE: Final = 100
 AGENTS_SEARCHED_MAX: Final = 1000
+MAX_CHARACTER: Final = "\U0010ffff"
+"""Appended to a prefix, this sorts after all names with that prefix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,12 +235,9 @@ class NamespaceView:
         self, prefix: str, before: int | None, limit: int, delimiter: str = ""
     ) -> RecentAgents:
         """Return a page of the agents with this prefix, by their last commit, newest first."""
-        try:
-            return await self.client.activity.recent_agents(
-                prefix, delimiter=delimiter, before=before, limit=limit
-            )
-        except PermissionDeniedError:
-            return await ReadableAgents(self.client, self.head, before, limit).recent(prefix)
+        return await self.client.activity.recent_agents(
+            prefix, delimiter=delimiter, before=before, limit=limit
+        )
 
     async def recent_runs(self, prefix: str, before: int | None = None) -> RecentRuns:
         """Return a page of the runs with this prefix, newest first."""

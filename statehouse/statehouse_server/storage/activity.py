@@ -6,12 +6,15 @@ early with a `NextPage`.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import islice
+from functools import partial
+from itertools import islice, takewhile
+from operator import gt
 from typing import Final, NamedTuple, Protocol
 
 from msgspec import structs
 
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.access import ALL_AGENTS, GrantedAgents
 from statehouse_server.core.codec import OMITTED
 from statehouse_server.core.keys import (
     Table,
@@ -127,10 +130,20 @@ def _older_names(
 
 
 class AgentNames:
-    """Agents with a prefix; those with `delimiter` after it are grouped like directories."""
+    """Readable agents with a prefix; those with `delimiter` after it are grouped like directories.
+
+    Other agents are never visited, so neither a group's size nor a read's duration tells of them.
+    """
 
     def __init__(
-        self, rows: Rows, lineage: Lineage, last: int, namespace: str, prefix: str, delimiter: str
+        self,
+        rows: Rows,
+        lineage: Lineage,
+        last: int,
+        namespace: str,
+        prefix: str,
+        delimiter: str,
+        readable: GrantedAgents,
     ) -> None:
         self._rows = rows
         self._lineage = lineage
@@ -139,21 +152,25 @@ class AgentNames:
         self._scope = namespace_key(namespace)
         self._prefix = prefix
         self._delimiter = delimiter
+        self._readable_ids = {name for name, is_whole in readable if is_whole}
+        self._readable_prefixes = tuple(name for name, is_whole in readable if not is_whole)
+        self._readable_ranges = [self._key_range(*agents) for agents in readable]
 
     def of_event(self, body: EventBody) -> Iterator[str]:
         for row in body.operations:
-            agent_id = row.agent_id
-            if (
-                row.namespace == self._namespace
-                and agent_id.startswith(self._prefix)
-                and agent_id[:1] != system_records.PREFIX
-            ):
-                yield self._grouped(agent_id)
+            if row.namespace == self._namespace and (name := self.name_of(row.agent_id)):
+                yield name
+
+    def name_of(self, agent_id: str) -> str:
+        """Returns the name under which an agent is listed; "" if it is not."""
+        is_readable = agent_id.startswith(self._readable_prefixes) or agent_id in self._readable_ids
+        is_match = agent_id.startswith(self._prefix) and agent_id[:1] != system_records.PREFIX
+        return self._grouped(agent_id) if is_readable and is_match else ""
 
     def remaining(self, seen: set[str]) -> Iterator[ActiveName | Pause]:
         start, group, group_size = b"", "", 0
         yield_point = YieldPoint()
-        while (agent := self._first(self._prefix, start)) is not None:
+        while (agent := next(self._walk(self._prefix, start), None)) is not None:
             start = agent + b"\x00"
             name = self._grouped(last_name(agent, len(self._scope)))
             if self.is_group(name):
@@ -193,13 +210,24 @@ class AgentNames:
 
     def _agents(self, group: str) -> Iterator[bytes]:
         """Yields the keys of the first agents of a group, including removed ones."""
-        walk = PrefixScan(group).walk(self._rows, Table.AGENTS, self._scope)
-        return (key for key, _ in islice(walk, GROUP_AGENTS_MAX))
+        return islice(self._walk(group), GROUP_AGENTS_MAX)
 
-    def _first(self, prefix: str, start: bytes) -> bytes | None:
-        """Returns the key of the first agent from `start` on, or from the beginning if empty."""
-        walk = PrefixScan(prefix).walk(self._rows, Table.AGENTS, self._scope, start)
-        return next((key for key, _ in walk), None)
+    def _walk(self, prefix: str, start: bytes = b"") -> Iterator[bytes]:
+        """Yields the keys of the readable agents with a prefix, from the key `start` on."""
+        scan = PrefixScan(prefix)
+        lowest, highest = scan.bounds(self._scope)
+        for begin, end in self._readable_ranges:
+            start = max(start, begin, lowest)
+            if start < min(end, highest):
+                keys = (key for key, _ in scan.walk(self._rows, Table.AGENTS, self._scope, start))
+                yield from takewhile(partial(gt, end), keys)
+                start = end  # Grants may overlap.
+
+    def _key_range(self, name: str, is_whole: bool) -> tuple[bytes, bytes]:
+        if not is_whole:
+            return PrefixScan(name).bounds(self._scope)
+        agent = agent_key(self._namespace, name)
+        return agent, agent + b"\x00"
 
     def _last_event(self, agent: bytes) -> int:
         """Returns the agent's last commit_ts; 0 if it does not exist."""
@@ -271,20 +299,27 @@ class Activity:
         self._lineage = lineage
 
     def agents(
-        self, namespace: str, prefix: str, delimiter: str, before: int, limit: int
+        self,
+        namespace: str,
+        prefix: str,
+        delimiter: str,
+        before: int,
+        limit: int,
+        readable: GrantedAgents = ALL_AGENTS,
     ) -> Iterator[ActiveAgent | NextPage | Pause]:
         """Yields the agents whose last commit is before `before`, the latest first.
 
         Agents with a non-empty `delimiter` after the prefix are grouped by that part of their name.
         """
-        names = AgentNames(self._rows, self._lineage, self._last, namespace, prefix, delimiter)
+        scope = namespace, prefix, delimiter, readable
+        names = AgentNames(self._rows, self._lineage, self._last, *scope)
         events = self._events.scan_all(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit):
             if not isinstance(active, ActiveName):
                 yield active
                 continue
             name = active.name
-            last = self._event(active.commit_ts, namespace, name, names.is_group(name))
+            last = self._event(active.commit_ts, namespace, name, names)
             if names.is_group(name):
                 yield ActiveAgent(name, last, (yield from names.count(name)))
             else:
@@ -411,13 +446,12 @@ class Activity:
     def _without_operations(self, commit_ts: int) -> Event:
         return structs.replace(self._events.without_values(commit_ts), rows=(), values=())
 
-    def _event(self, commit_ts: int, namespace: str, name: str, is_group: bool) -> Event:
+    def _event(self, commit_ts: int, namespace: str, name: str, names: AgentNames) -> Event:
         event = self._events.without_values(commit_ts)
         rows = [
             row
             for row in event.rows
-            if row.namespace == namespace
-            and (row.agent_id.startswith(name) if is_group else row.agent_id == name)
+            if row.namespace == namespace and names.name_of(row.agent_id) == name
         ][:_OPERATIONS_SHOWN]
         values = [
             self._events.value(row, commit_ts)

@@ -1,5 +1,6 @@
 """Recent activity, its pagination and event counts, compared with brute-force results."""
 
+from functools import partial
 from random import Random
 
 import pytest
@@ -78,6 +79,27 @@ def test_agents_and_groups_appear_once_ordered_by_last_commit(
                 assert dict(actual) == expected
                 assert len(actual) == len(expected)
                 assert [ts for _, ts in actual] == sorted(expected.values(), reverse=True)
+
+
+@pytest.mark.parametrize("events_max", [1, 5000])
+def test_a_user_sees_what_a_store_with_only_their_agents_would_show(
+    store, writer, monkeypatch, events_max
+):
+    monkeypatch.setattr(activity, "EVENTS_MAX", events_max)
+    readable = ("chat", True), ("chat/1", False), ("chat/10", True), ("chat/3", True), ("t", False)
+    commit(store, writer, *[write("k", agent=name) for name in ("chat", "chat/10", "chats", "t/1")])
+    commit(store, writer, *[write("k", agent=name) for name in ("chat/1", "chat/2", "chat/30")])
+    commit(store, writer, write("k", agent="chat/2"), write("k", agent="secret/1"))
+
+    def listed(prefix, delimiter):
+        with store.view() as view:
+            agents = partial(view.activity.agents, "default", prefix, delimiter)
+            rows = pages(lambda before, limit: agents(min(before, 4), limit, readable), 1)
+        return {row.agent_id: (row.agents, [op.agent_id for op in row.last.rows]) for row in rows}
+
+    assert listed("", "/") == {"chat/": (2, ["chat/1"]), "chat": (0, ["chat"]), "t/": (1, ["t/1"])}
+    assert listed("chat/", "") == {"chat/1": (0, ["chat/1"]), "chat/10": (0, ["chat/10"])}
+    assert listed("secret", "") == listed("chat/2", "/") == {}
 
 
 def test_agent_has_its_details_and_group_its_size(store, writer):

@@ -32,7 +32,7 @@ class ActivityLog(Group):
         limit: int = 50,
         **options: Unpack[ReadOptions],
     ) -> RecentAgents:
-        """List agents by their last commit, most recent first.
+        """List the agents that the user may read by their last commit, most recent first.
 
         Args:
             prefix: Only agent ids with this prefix.
@@ -47,6 +47,7 @@ class ActivityLog(Group):
             One page of agents.
 
         Raises:
+            PermissionDeniedError: The user may read nothing in the namespace.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}

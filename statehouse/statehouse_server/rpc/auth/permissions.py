@@ -7,10 +7,9 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from statehouse._shared.notes import ErasableAgents
-
 from statehouse_server.core.access import (
     ADMIN,
+    ALL_AGENTS,
     BUILT_IN,
     ERASE,
     NAMESPACE,
@@ -20,6 +19,7 @@ from statehouse_server.core.access import (
     WRITE,
     Access,
     Grant,
+    GrantedAgents,
     Quota,
     Revocation,
     Role,
@@ -119,11 +119,11 @@ class Permissions:
                     return True
         return False
 
-    def erasable_agents(self, namespace: str) -> ErasableAgents:
-        if Requirement(ERASE, namespace, "", False).is_in(self.grants):
-            return None
+    def granted_agents(self, verb: str, namespace: str) -> GrantedAgents:
+        if Requirement(verb, namespace, "", False).is_in(self.grants):
+            return ALL_AGENTS
         grants = [grant for grant in self.grants if grant.namespace == namespace]
-        agents = {(grant.agents, grant.exact) for grant in grants if ERASE in grant.verbs}
+        agents = {(grant.agents, grant.exact) for grant in grants if verb in grant.verbs}
         return tuple(sorted(agents))
 
     def may_write_any(self) -> bool:

@@ -9,10 +9,12 @@ from typing import Any
 
 from statehouse_proto.v2 import history_pb2
 
+from statehouse_server.core.access import ALL_AGENTS, READ
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact_author
+from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import point_resolution
 from statehouse_server.rpc.services.point_resolution import LabelScope
@@ -46,9 +48,12 @@ class RecentActivity:
             return response
 
     async def recent_agents(
-        self, request: history_pb2.RecentAgentsRequest
+        self, request: history_pb2.RecentAgentsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         async with self._reads.view(request) as view:
+            # Whoever may read nothing in the namespace is refused, and not told that it is empty.
+            readable = caller.granted_agents(READ, request.namespace) or ALL_AGENTS
+            caller.require([Requirement(READ, request.namespace, *agents) for agents in readable])
 
             def build(rows: list[Any]) -> history_pb2.RecentAgentsResponse:
                 response = history_pb2.RecentAgentsResponse(served_at=view.commit_ts)
@@ -60,7 +65,8 @@ class RecentActivity:
                 return response
 
             page = _page(request.before, request.limit, view)
-            rows = view.activity.agents(request.namespace, request.prefix, request.delimiter, *page)
+            scope = request.namespace, request.prefix, request.delimiter
+            rows = view.activity.agents(*scope, *page, readable)
             async for message in self._reads.stream(rows, _agent_bytes, build):
                 yield message
 

@@ -111,7 +111,6 @@ def test_a_replay_requires_permission_for_all_that_it_shows(fields, expected):
         (declared.read_agent_or_all, "", ["read ns/*"]),
         (declared.read_agent_if_named, "a", ["read ns/a"]),
         (declared.read_agent_if_named, "", []),
-        (declared.read_agent_prefix, "", ["read ns/pre*"]),
         (declared.read_namespace, "a", ["read ns/*"]),
         (declared.read_impact_targets, "a", ["read ns/a", "read ns/secret"]),
         (declared.read_queries, "a", ["read other/secret"]),
