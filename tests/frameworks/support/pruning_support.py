@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from dataclasses import replace
 
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -10,6 +11,7 @@ from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.chunks import split
 from statehouse.integrations.langgraph._saver.loading.reader import read_channels
 from statehouse.integrations.langgraph._saver.records import RawCodec
+from statehouse.integrations.langgraph._saver.writing.steps import Steps
 
 
 class HookedSaver(StatehouseSaver):
@@ -17,12 +19,16 @@ class HookedSaver(StatehouseSaver):
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
-        self.hooks = []
+        self.hooks = hooks = []
 
-    def _begin(self, *arguments, **metadata):
-        for hook in self.hooks:
-            hook()
-        return super()._begin(*arguments, **metadata)
+        class HookedSteps(Steps):
+            def begin(self, *arguments, **metadata):
+                for hook in hooks:
+                    hook()
+                return super().begin(*arguments, **metadata)
+
+        steps = self._parts.steps
+        self._parts = replace(self._parts, steps=HookedSteps(steps.inputs, steps.group_commit))
 
 
 class SteppedPrune:

@@ -14,7 +14,7 @@ from langgraph.types import Command, interrupt
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import GraphKeys
-from statehouse.integrations.langgraph._saver import saver as saver_module
+from statehouse.integrations.langgraph._saver import putting
 
 from statehouse import InvalidRequestError, Statehouse, conversations
 from tests.frameworks.support import importing_support
@@ -202,9 +202,9 @@ def test_writes_without_a_run_id_go_with_the_run_before_them(saver, monkeypatch)
     app = form(saver)
     say(app, "one")
     before = list(app.get_state_history(THREAD))
-    metadata_of = saver_module.get_checkpoint_metadata
+    metadata_of = putting.get_checkpoint_metadata
     with monkeypatch.context() as patch:
-        patch.setattr(saver_module, "get_checkpoint_metadata", lambda c, m: m and metadata_of(c, m))
+        patch.setattr(putting, "get_checkpoint_metadata", lambda c, m: m and metadata_of(c, m))
         say(app, "two")
     saver.delete_for_runs(["two"])
     assert list(app.get_state_history(THREAD)) == before

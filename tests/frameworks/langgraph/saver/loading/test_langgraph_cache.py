@@ -520,7 +520,7 @@ def test_the_cache_stays_within_its_size(statehouse, suffix):
         messages = [AIMessage(uuid4().hex * 100 + suffix) for _ in range(30)]
         checkpoint = empty_checkpoint() | {"channel_values": {"messages": messages}}
         saver.put({"configurable": {"thread_id": thread, "checkpoint_ns": ""}}, checkpoint, {}, {})
-    held, pending = {}, [saver._cache._complete._cache._entries]
+    held, pending = {}, [saver._parts.cache._complete._cache._entries]
     while pending:
         item = pending.pop()
         if id(item) not in held and not isinstance(item, type):
