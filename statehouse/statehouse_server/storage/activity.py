@@ -448,15 +448,17 @@ class Activity:
 
     def _event(self, commit_ts: int, namespace: str, name: str, names: AgentNames) -> Event:
         event = self._events.without_values(commit_ts)
-        rows = [
+        in_scope = [
             row
             for row in event.rows
             if row.namespace == namespace and names.name_of(row.agent_id) == name
-        ][:_OPERATIONS_SHOWN]
+        ]
+        rows = in_scope[:_OPERATIONS_SHOWN]
         values = [
             self._events.value(row, commit_ts)
             if system_records.is_system_record(row.agent_id, row.key)
             else OMITTED
             for row in rows
         ]
-        return structs.replace(event, rows=rows, values=values)
+        omitted_count = len(in_scope) - len(rows)
+        return structs.replace(event, rows=rows, values=values, omitted_count=omitted_count)

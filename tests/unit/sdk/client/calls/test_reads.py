@@ -283,3 +283,17 @@ def test_scans_convert_their_values(run_with_client):
             await client.scan_prefix("a", "price/", type=list[int])
 
     run_with_client(scenario)
+
+
+def test_a_recent_agent_counts_the_operations_that_its_last_event_leaves_out(run_with_client):
+    async def scenario(client):
+        async with client.begin_transaction() as tx:
+            tx.put("other", "k", 0)
+            for number in range(25):
+                tx.put("import", f"key-{number}", number)
+        recent = await client.activity.recent_agents()
+        last = {agent.agent_id: agent.last for agent in recent.agents}
+        assert (len(last["import"].operations), last["import"].omitted_count) == (10, 15)
+        assert last["other"].omitted_count == 0
+
+    run_with_client(scenario)
