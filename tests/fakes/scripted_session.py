@@ -8,7 +8,10 @@ and sleeps take no time.
 from collections import defaultdict, deque
 from contextlib import suppress
 
-from statehouse._client.session.session import METHODS, Session
+from statehouse._client.session import admission, membership, nodes, streams
+from statehouse._client.session import session as sessions
+from statehouse._client.session.methods import METHODS
+from statehouse._client.session.session import Session
 from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse_proto.v2 import cluster_pb2 as cluster
@@ -16,6 +19,10 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse import errors
 
 ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2")
+
+
+MODULES_WITH_CLOCK = (admission, membership, nodes, sessions, streams)
+"""A test that replaces the session's `time` must do so in all of these."""
 
 
 def lost(certainty=Certainty.MAYBE_APPLIED):

@@ -3,7 +3,6 @@
 from functools import partial
 
 import pytest
-from statehouse._client.session import session
 from statehouse.errors import HistoryReplacedError, MixedClustersError
 
 from statehouse import Statehouse, TransactionAbortedError
@@ -87,7 +86,7 @@ def scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
             assert old_cluster_client.get_state("scout", "step").value == "after the backup"
             assert old_cluster_client.cluster.status().cluster_id == old_status.cluster_id
         # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
-        monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
+        monkeypatch.setattr("statehouse._client.session.membership.MEMBERS_TIMEOUT_S", 60.0)
         addresses = [node.client_address for node in machines.nodes][::-1]
         with Statehouse(addresses, timeout=60) as any_cluster:
             with pytest.raises(TransactionAbortedError) as aborted:

@@ -55,7 +55,7 @@ def node(tmp_path_factory):
 
 
 def dialer_of(client):
-    (channel,) = client._session._transport._channels.values()
+    (channel,) = client._session.nodes.transport._channels.values()
     return channel.fast_path
 
 
@@ -106,7 +106,7 @@ def test_a_client_on_the_fast_path_gives_up_its_grpc_stream(node, connect, monke
     monkeypatch.setattr(framing, "IDLE_S", 1000.0)
     with connect(node.client_address) as client:
         use_until(client, Dialer.usable)
-        (channel,) = client._session._transport._channels.values()
+        (channel,) = client._session.nodes.transport._channels.values()
         use_until(client, lambda _: channel._exchange.ended and channel._exchange._call.done())
 
 

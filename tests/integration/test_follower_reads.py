@@ -128,11 +128,11 @@ def test_isolated_follower_serves_neither_erased_values_nor_removed_users(nodes,
 def test_watch_leaves_an_isolated_follower(nodes, admin, agent_id, stale):
     start = admin.put(agent_id, "k", 0)
     with nodes.client_of(nodes.follower, *nodes.nodes[:2]) as client:
-        client._session._endpoints._read_count = 0
+        client._session.nodes.endpoints._read_count = 0
         with contextlib.closing(client.watch(agent_id, after=start - 1, stale=stale)) as watch:
             commits = [start, admin.put(agent_id, "k", 1)]
             received = [next(watch).commit_ts for _ in commits]
-            assert client._session._endpoints.leader == "", "the follower did not serve it"
+            assert client._session.nodes.endpoints.leader == "", "the follower did not serve it"
             with nodes.relay.cut():
                 commits += [admin.put(agent_id, "k", number) for number in range(3)]
                 received += [next(watch).commit_ts for _ in range(3)]

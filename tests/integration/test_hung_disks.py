@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from statehouse._client.session.endpoints import Endpoints
-from statehouse._client.session.session import STREAM_S_MAX
+from statehouse._client.session.streams import STREAM_S_MAX
 
 from statehouse import Statehouse, StatehouseError
 from tests.helpers import members, slow_disks

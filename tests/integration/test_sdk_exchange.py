@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 
 import pytest
+from statehouse._client.session.membership import Membership
 from statehouse._client.session.session import Session
 from statehouse._client.transport import framing
 from statehouse.testing import LocalCluster
@@ -176,15 +177,15 @@ def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, mon
 def test_status_is_called_only_if_the_members_differ(
     cluster: LocalCluster, agent_id: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 0.0)
-    calls, call = [], Session.call
-    monkeypatch.setattr(Session, "call", lambda *args: calls.append(args[1]) or call(*args))
+    monkeypatch.setattr("statehouse._client.session.nodes.MEMBERS_AGE_S_MAX", 0.0)
+    calls, ask = [], Membership._ask
+    monkeypatch.setattr(Membership, "_ask", lambda *args: calls.append("Status") or ask(*args))
     with Statehouse(cluster.endpoints) as client:
         client.put(agent_id, "k", 0)
         calls.clear()
         client.put(agent_id, "k", 1)
         assert calls == []
-        client._session.learn_members(["127.0.0.1:1"])
+        client._session.nodes.learn_members(["127.0.0.1:1"])
         client.put(agent_id, "k", 2)
         client.put(agent_id, "k", 3)
         assert calls == ["Status"]

@@ -67,7 +67,7 @@ def test_a_subscription_continues_after_its_timeout(client, agent_id):
 
 
 def test_a_quiet_watch_does_not_wait_for_the_limit_of_its_stream(url, agent_id, monkeypatch):
-    monkeypatch.setattr("statehouse._client.session.session.STREAM_S_MAX", 3600)
+    monkeypatch.setattr("statehouse._client.session.streams.STREAM_S_MAX", 3600)
     with Statehouse(url, timeout=3600) as client:
         request = client.put(agent_id, "request", 1)
         assert commits_until_timeout(client.watch(agent_id, after=request, timeout=0.1)) == []

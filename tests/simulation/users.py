@@ -6,7 +6,7 @@ tests/checkers requires, and records it and its outcome.
 """
 
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -25,6 +25,7 @@ from statehouse_server.rpc.services.state import submission
 
 from statehouse import errors
 from tests.checkers.history import FAILED, OK, Commit, Get, Precondition, Row, Scan, Write
+from tests.fakes.scripted_session import MODULES_WITH_CLOCK
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE
 from tests.simulation.node import SimulatedNode
@@ -64,7 +65,10 @@ def virtual_sdk(world: World) -> Iterator[None]:
     """Make the SDK use the simulation's clock and random numbers."""
     clock = SimpleNamespace(monotonic=lambda: world.now)
     secrets = SimpleNamespace(token_bytes=world.random.randbytes)
-    with mock.patch.object(session, "time", clock), mock.patch.object(ids, "secrets", secrets):
+    with ExitStack() as patches:
+        patches.enter_context(mock.patch.object(ids, "secrets", secrets))
+        for module in MODULES_WITH_CLOCK:
+            patches.enter_context(mock.patch.object(module, "time", clock))
         yield
 
 
@@ -88,9 +92,9 @@ class User:
             endpoints=endpoints, timeout_s=timeout_s, follower_reads=follower_reads
         )
         self._session = session.Session(config, SimulatedWire())
-        self._session._random = Random(f"{world.options.seed} {name}")
+        self._session.nodes.random = Random(f"{world.options.seed} {name}")
         if not world.options.has("follower-reads"):
-            self._session._next_reader = lambda stale: ""
+            self._session.nodes.next_reader = lambda stale: ""
         self.last_error = ""
         """The most recent error message."""
         self._last_read_rows: dict[str, Row] = {}
@@ -109,7 +113,7 @@ class User:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses of all nodes that its session knows."""
-        return self._session.addresses()
+        return self._session.nodes.addresses()
 
     # -- Requests
 

@@ -16,7 +16,8 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from statehouse._client.calls.transactions.commit import PendingCommit
-from statehouse._client.session.session import METHODS, Session
+from statehouse._client.session.methods import METHODS
+from statehouse._client.session.session import Session
 from statehouse._client.transport.aio_exchange import AsyncExchange
 from statehouse._client.transport.framing import FIELDS
 

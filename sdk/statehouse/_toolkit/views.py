@@ -102,7 +102,7 @@ def session_of(client: Statehouse | AsyncStatehouse) -> Any:
 
 
 def _local_transport(client: Statehouse | AsyncStatehouse) -> LocalTransport | None:
-    transport = session_of(client)._transport  # no public option decides when a node stops
+    transport = session_of(client).nodes.transport  # no public option decides when a node stops
     return transport if isinstance(transport, LocalTransport) else None
 
 

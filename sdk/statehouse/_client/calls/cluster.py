@@ -12,6 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._client.calls import reads
 from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._client.session.session import Session
+from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import FailedAttempt, without_url_advice
 from statehouse._client.wire import decode, requests
 from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
@@ -31,7 +32,7 @@ async def status(session: Session, address: str | None) -> NodeStatus:
     """Fetch the status of any node in this cluster, or of the given node in any cluster."""
     if address is not None:
         timeout_s = min(2 * ATTEMPT_TIMEOUT_S, session.timeout_s)
-        return decode.status_of(await session.status_of(address, timeout_s), address)
+        return decode.status_of(await session.membership.status_of(address, timeout_s), address)
 
     async def attempt(
         node: str, _: object, request: Any, timeout_s: float, _deadline_s: float
@@ -44,7 +45,7 @@ async def status(session: Session, address: str | None) -> NodeStatus:
     if node_status.lifecycle != "serving":
         node_status = await _status_of_member(session) or node_status
     addresses = [member.client_address for member in node_status.members]
-    session.learn_members(addresses, has_leader=bool(node_status.leader_name))
+    session.nodes.learn_members(addresses, has_leader=bool(node_status.leader_name))
     return node_status
 
 
@@ -55,30 +56,65 @@ async def load(session: Session, address: str) -> list[ClientLoad]:
     return [decode.to_model(ClientLoad, client) for client in response.clients]
 
 
+async def any_status(session: Session) -> cluster.StatusResponse:
+    """Fetch any node's status, and learn the members and the leader from it."""
+
+    async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
+        status: cluster.StatusResponse = await session.nodes.transport.call(address, *call)
+        is_leader = status.role == cluster.ROLE_LEADER
+        session.membership.learn_from(status)
+        session.nodes.expect_leader(address if is_leader else status.leader_address)
+        return status
+
+    status: cluster.StatusResponse = await session.unary(
+        "Status", cluster.StatusRequest(), stale=True, attempt=attempt
+    )
+    return status
+
+
+async def epoch(session: Session) -> int:
+    """Return the cluster's epoch, the first component of its fencing tokens.
+
+    Only the leader's response is accepted, and it pins this client to that cluster. Another
+    node may have no state yet, or be left over from the cluster before a restore.
+    """
+
+    async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
+        status: cluster.StatusResponse = await session.nodes.transport.call(address, *call)
+        if status.role != cluster.ROLE_LEADER:
+            raise status_codes.not_leader(address, status)
+        return status
+
+    if session.epoch is None:
+        status = await session.unary("Status", cluster.StatusRequest(), attempt=attempt)
+        session.epoch = status.epoch
+    return session.epoch
+
+
 async def status_of_only_cluster(session: Session) -> cluster.StatusResponse:
     """Fetch a node's status. Raises MixedClustersError if the addresses belong to two clusters."""
-    response = await session.status()
+    response = await any_status(session)
     if response.cluster_id and not response.leader_name:
         # The node may be left over from a cluster that was recovered elsewhere.
         await session.unary("GetMany", state.GetManyRequest())
-        response = await session.status()
-    await session.reject_mixed_clusters(response)
+        response = await any_status(session)
+    await session.membership.reject_mixed_clusters(response)
     return response
 
 
 async def require_one_cluster(session: Session) -> None:
     """Make the check of `status_of_only_cluster` for a call that also works without a leader."""
-    response = await session.status()
+    response = await any_status(session)
     if not response.leader_name:
         response = await _status_with_leader(session) or response
     if response.leader_name:
-        await session.reject_mixed_clusters(response)
+        await session.membership.reject_mixed_clusters(response)
 
 
 async def _status_with_leader(session: Session) -> cluster.StatusResponse | None:
     """Fetch the status of a node that has a leader, asking each address once."""
     request = cluster.StatusRequest()
-    for address in session.addresses():
+    for address in session.nodes.addresses():
         with suppress(StatehouseError):
             response: cluster.StatusResponse = await session.call_node(
                 "Status", address, request, ATTEMPT_TIMEOUT_S
@@ -90,7 +126,7 @@ async def _status_with_leader(session: Session) -> cluster.StatusResponse | None
 
 async def _status_of_member(session: Session) -> NodeStatus | None:
     """Fetch the status of a serving node. Other nodes may have an outdated member list."""
-    for address in session.addresses():
+    for address in session.nodes.addresses():
         with suppress(StatehouseError):
             node = await _node_status(session, address, ATTEMPT_TIMEOUT_S)
             if node.lifecycle == "serving":
@@ -104,7 +140,7 @@ async def health(session: Session) -> str:
     timeout_s = min(ATTEMPT_TIMEOUT_S, session.timeout_s)
     while True:
         reasons, responded = [], False
-        for address in session.addresses():
+        for address in session.nodes.addresses():
             try:
                 node = await _node_status(session, address, timeout_s)
             except UnavailableError as error:
@@ -144,7 +180,7 @@ async def initialize(session: Session) -> None:
     """Ask any node to form the cluster, and wait until it has a leader."""
     await session.unary("Initialize", cluster.InitializeRequest(), stale=True)
     # Only a leader responds to this.
-    await session.epoch()
+    await epoch(session)
 
 
 async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iterable[Any], None]:
@@ -153,7 +189,7 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
     request = cluster.AddMemberRequest(peer_address=peer_address)
     retry = session.retry_state("AddMember")
     while True:
-        address = await session.choose_node(retry, leader=True)
+        address = await session.nodes.choose(retry, leader=True)
         started = False
         try:
             async with aclosing(session.stream("AddMember", address, request)) as messages:
@@ -162,7 +198,7 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
                     yield (decode.progress_of(message),)
             return
         except FailedAttempt as failure:
-            session.note_failure(address, failure)
+            session.nodes.note_failure(address, failure)
             if started and isinstance(failure.error, UnavailableError):
                 raise UnavailableError(
                     "adding the member was interrupted and may still complete: check the cluster"
@@ -284,7 +320,7 @@ async def copy_state(
     """
     request = cluster.CopyStateRequest(known=known)
     try:
-        route = await session.route_to(address)
+        route = await session.membership.route_to(address)
         async with aclosing(session.stream("CopyState", route, request)) as messages:
             async for message in messages:
                 if message.HasField("copy"):

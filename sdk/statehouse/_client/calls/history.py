@@ -12,8 +12,9 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.algorithms.verify import Chain, Link
 from statehouse._client.calls import cluster, reads
+from statehouse._client.session.methods import is_stale, method_of
 from statehouse._client.session.resumption import StreamPosition
-from statehouse._client.session.session import Session, is_stale, method_of
+from statehouse._client.session.session import Session
 from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.wire import decode, requests
@@ -189,10 +190,10 @@ async def verify(
         await cluster.require_one_cluster(session)
     retry = session.retry_state("Verify")
     while True:
-        node = address or (await session.choose_node(retry, leader=False))
+        node = address or (await session.nodes.choose(retry, leader=False))
         last: Verification | None = None
         try:
-            route = await session.route_to(address) if address else node
+            route = await session.membership.route_to(address) if address else node
             if not address:
                 # Verification has no deadline, so skip an unresponsive node first.
                 timeout_s = retry.timeout_s(time.monotonic())
@@ -209,7 +210,7 @@ async def verify(
             return
         except FailedAttempt as failure:
             if not address:
-                session.note_failure(node, failure)
+                session.nodes.note_failure(node, failure)
             if address or last is not None:
                 raise failure.error from None
             await session.pause_or_raise(retry, failure)
@@ -265,7 +266,7 @@ async def links(
         retry, start = session.retry_state("Replay"), position.resume_point()
         while position.resume_point() == start:
             try:
-                route = await session.route_to(address)
+                route = await session.membership.route_to(address)
                 stream = session.stream("Replay", route, request, session.timeout_s)
                 async with aclosing(stream) as responses:
                     async for response in responses:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
+from statehouse._client.calls import cluster
 from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
 from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._client.session.session import Session
@@ -49,7 +50,7 @@ async def acquire(
     """
     give_up_at_s = time.monotonic() + wait_s
     # Fetched first, so that a failure does not leave the lease held.
-    lease.epoch = await session.epoch()
+    lease.epoch = await cluster.epoch(session)
     while True:
         sent_s = time.monotonic()
         tx = together_with or _transaction(lease, claims)
@@ -149,7 +150,7 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
     """
     retry = session.retry_state("WaitForLease")
     while (remaining_s := until_s - time.monotonic()) > 0:
-        address = await session.choose_node(retry, leader=True)
+        address = await session.nodes.choose(retry, leader=True)
         request = _wait_request(lease, remaining_s)
         try:
             response = await session.call(
@@ -158,7 +159,7 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
         except FailedAttempt as failure:
             # A late response to a long poll does not mean that the node has failed.
             if not failure.timed_out:
-                session.note_failure(address, failure)
+                session.nodes.note_failure(address, failure)
             return False
         if response.ended:
             return True

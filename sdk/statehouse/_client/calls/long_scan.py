@@ -7,7 +7,8 @@ from datetime import timedelta
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.calls import reads
-from statehouse._client.session.session import Session, is_stale
+from statehouse._client.session.methods import is_stale
+from statehouse._client.session.session import Session
 from statehouse._client.wire import decode
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import StateResult

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._client.calls import cluster
 from statehouse._client.calls.past_reads import EFFECTS, PastReads, names_of
 from statehouse._client.calls.past_search import PastSearch
 from statehouse._client.calls.search.search import Search
@@ -106,7 +107,7 @@ class Past(PastReads):
 
     async def _check_cluster(self, session: Session) -> None:
         if not session.cluster_id:
-            await session.status()
+            await cluster.any_status(session)
         if session.cluster_id != self.shared.cluster_id:
             raise self.refuse("the function read from another cluster")
 

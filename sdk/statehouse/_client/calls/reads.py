@@ -8,7 +8,8 @@ from typing import Any, Final, NamedTuple
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._client.session.session import Session, is_stale, method_of
+from statehouse._client.session.methods import is_stale, method_of
+from statehouse._client.session.session import Session
 from statehouse._client.wire import attributes, commits, decode, requests
 from statehouse._values.codec import Encoded
 from statehouse._values.converter import from_json

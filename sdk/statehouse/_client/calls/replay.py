@@ -11,7 +11,8 @@ from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.calls import history
-from statehouse._client.session.session import Session, is_stale
+from statehouse._client.session.methods import is_stale
+from statehouse._client.session.session import Session
 from statehouse._client.session.watches import WatchStart
 from statehouse._client.wire import decode, requests
 from statehouse.errors import WatchTimeoutError

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._client.calls import cluster
 from statehouse._client.calls.past import Past
 from statehouse._client.calls.past_reads import Names, Shared, label_of, names_of, query_at, refusal
 from statehouse._client.calls.past_search import erasure_probe
@@ -85,7 +86,7 @@ class Backtest:
                 " their clients"
             )
         if not session.cluster_id:
-            await session.status()
+            await cluster.any_status(session)
         self._shared.cluster_id = session.cluster_id
         self._shared.last_commit_ts = max(events, default=0)
         pasts = []

@@ -6,12 +6,11 @@ from typing import Any, cast
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._client.session.session import (
-    READER_IDLE_TIMEOUT_S,
-    STREAM_S_MAX,
-    Session,
-    is_stale,
-)
+from statehouse._client.calls import cluster
+from statehouse._client.session.methods import is_stale
+from statehouse._client.session.nodes import READER_IDLE_TIMEOUT_S
+from statehouse._client.session.session import Session
+from statehouse._client.session.streams import STREAM_S_MAX
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.transport.idle_timeouts import IdleTimeouts
 from statehouse._client.wire.attributes import found_agent
@@ -112,13 +111,13 @@ async def pages_from_follower(
 ) -> AsyncGenerator[Iterable[Any], None]:
     """Like `pages`, but try each follower first. The next node continues where one has failed."""
     position = _AgentsPosition(request) if request.HasField("agents") else _SearchPosition(request)
-    await session.epoch()  # Pins the client, so that no node of another cluster can answer.
-    status = await session.status()
+    await cluster.epoch(session)  # Pins the client, so that no node of another cluster can answer.
+    status = await cluster.any_status(session)
     request.allow_follower = True
     for member in status.members:
         if member.client_address and member.name != status.leader_name:
             with suppress(FailedAttempt):
-                route = await session.route_to(member.client_address)
+                route = await session.membership.route_to(member.client_address)
                 async with aclosing(_pages_at(session, route, position)) as batches:
                     async for batch in batches:
                         yield batch

@@ -20,12 +20,6 @@ from statehouse.limits import PART_BYTES_MAX
 
 GetPart = Callable[[state.GetPartRequest], Awaitable[state.GetPartResponse]]
 
-METHODS: Final = frozenset(
-    {"Get", "GetMany", "Scan", "ReadMany", "Replay", "Versions", "Blame", "Explain", "Impact"}
-    | {"Diff", "RecentAgents", "RecentRuns"}
-)
-"""The methods whose responses contain values."""
-
 READS_MAX: Final = 4
 """How often a read is made if its large values keep being erased or trimmed under it."""
 

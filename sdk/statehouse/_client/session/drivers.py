@@ -247,10 +247,13 @@ class AsyncSession(Session):
         """Separate from `_cleanups`, which closing waits for."""
         self._watchdog: Watchdog | None = None
         self._is_closed = False
+        self._lock = threading.Lock()
+        """Guards the choice of a transport, and closing."""
         super().__init__(config, self._channels)
 
     def after_fork(self) -> None:
         super().after_fork()
+        self._lock = threading.Lock()
         # Their event loop and thread belong to the parent.
         self._periodic_tasks, self._watchdog = set(), None
         self._cleanups, self._closing = Cleanups(), Cleanups()
@@ -352,7 +355,7 @@ class AsyncSession(Session):
 
     def _blocking_session(self) -> BlockingSession:
         session = BlockingSession(self.config)
-        session.learn_members(list(self.addresses()))
+        session.nodes.learn_members(list(self.nodes.addresses()))
         return session
 
     async def close(self) -> None:
@@ -400,7 +403,7 @@ class AsyncSession(Session):
                 config = self.config
                 channels = AsyncTransport(config.credentials, fast_path=config.fast_path)
                 channels.adopt_cluster(self._channels)
-                self._transport = self._shared = SharedTransport(channels)
+                self.nodes.transport = self._shared = SharedTransport(channels)
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:

@@ -1,4 +1,4 @@
-"""Chooses the next node to call. Performs no I/O.
+"""The rules by which `Nodes` chooses the next node to call. Performs no I/O.
 
 A client calls the leader directly if it can. If the addresses that the cluster advertises are
 unreachable, as behind a load balancer, it asks a reachable node to forward its calls.
@@ -46,7 +46,7 @@ class _Node:
 
 
 class Endpoints:
-    """The nodes that one client knows. Not thread-safe: the session holds a lock."""
+    """The nodes that one client knows. Not thread-safe: `Nodes` holds a lock."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self.configured = tuple(dict.fromkeys(addresses))

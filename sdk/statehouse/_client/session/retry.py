@@ -1,4 +1,4 @@
-"""The retry policy. Performs no I/O."""
+"""The retry policy. Performs no I/O. Each method has its `Rule` in `methods.py`."""
 
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -56,36 +56,6 @@ class Rule(Enum):
 
 
 _NEVER: Final = Rule.NEVER
-
-_READ_METHODS: Final = (
-    "Get GetMany ListKeys Scan ReadMany ListAgents ListNamespaces ListLeases WaitForLease Replay"
-    " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
-    " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
-    " ReplayAccess PreviewErasure ListErasures Status GetLoad CopyState RecordBackup"
-    " GetAttributes FindAgents ListAttributeHistory FindText GetIdempotencyKey ListOwnerships"
-    " FindMemories Nearest IdleAgents GetPart RecordErasureExport RecordThreadExpiry"
-)
-
-RULES: Final[dict[str, Rule]] = {
-    **dict.fromkeys(_READ_METHODS.split(), Rule.READ),
-    "Commit": Rule.OP_ID,
-    # Nobody can read an upload, and the cluster discards a duplicate when it has been idle.
-    **dict.fromkeys(("BeginUpload", "UploadPart", "AbortUpload"), Rule.READ),
-    # It changes no data.
-    "CommitNoOp": Rule.READ,
-    # It carries other calls, and each follows its own rule.
-    "Exchange": Rule.NEVER,
-    # A retry would report a successful initialization as a rejection.
-    "Initialize": Rule.NEVER,
-    # Progress of a second attempt would be mistaken for the first's.
-    "AddMember": Rule.NEVER,
-    # A delayed attempt could undo a later update.
-    "UpdateMember": Rule.NEVER,
-    # A retry would report a successful removal as a rejection.
-    "RemoveMember": Rule.NEVER,
-    # A retry could transfer leadership a second time.
-    "TransferLeadership": Rule.NEVER,
-}
 
 
 def next_attempt_timeout_s(timeout_s: float, latency_s: float) -> float:

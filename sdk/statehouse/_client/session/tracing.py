@@ -18,9 +18,11 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._client.session import streams
+from statehouse._client.session.methods import METHODS
 from statehouse._client.session.resumption import StreamPosition
 from statehouse._client.session.retry import RetryState
-from statehouse._client.session.session import METHODS, Attempt, Session
+from statehouse._client.session.session import Attempt, Session
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse.limits import METADATA_BYTES_MAX
@@ -105,7 +107,7 @@ class _TracedSession(Session):
         attributes = _attributes(name, message)
         if attributes is None:
             return await super().unary(name, request, stale=stale, retry=retry, attempt=attempt)
-        call = attempt or self._transport.call
+        call = attempt or self.nodes.transport.call
 
         async def traced_attempt(address: str, *arguments: Any) -> Any:
             with _attempt(span, address):
@@ -174,7 +176,7 @@ class _TracedSession(Session):
                         yield message
 
         with self._span(name, attributes) as span:
-            batches = self._resume_stream(name, position, traced_attempt, stale=stale)
+            batches = streams.resume(self, name, position, traced_attempt, stale=stale)
             async with aclosing(batches):
                 async for items in batches:
                     yield items

@@ -125,7 +125,7 @@ def test_large_values_are_not_downloaded(ctl, client, monkeypatch):
     for size in (1_100_000, 70_000, 1_100_000):
         client.put("shop", "order", {"scan": "x" * size})
     with monkeypatch.context() as patch:
-        patch.setattr(Session, "_get_part", lambda *_: pytest.fail("a part was requested"))
+        patch.setattr(Session, "get_part", lambda *_: pytest.fail("a part was requested"))
         for command in COMMANDS:
             _, medium, large = ctl(*command).lines
             assert medium.endswith("xxx... (70011 bytes) (not compared)")

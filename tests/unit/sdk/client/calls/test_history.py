@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._client.calls import history, replay
-from statehouse._client.session import session as sessions
 from statehouse._client.wire import requests
 from statehouse.errors import (
     HistoryReplacedError,
@@ -23,7 +22,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
-from tests.fakes.scripted_session import ScriptedSession, lost, rejected
+from tests.fakes.scripted_session import MODULES_WITH_CLOCK, ScriptedSession, lost, rejected
 
 
 def version(number, commit_ts=None):
@@ -189,7 +188,8 @@ class TestWatch:
     def test_timeout_restarts_when_a_node_ends_the_stream(self, monkeypatch):
         now_s = 0.0
         clock = SimpleNamespace(monotonic=lambda: now_s)
-        monkeypatch.setattr(sessions, "time", clock)
+        for module in MODULES_WITH_CLOCK:
+            monkeypatch.setattr(module, "time", clock)
         session = ScriptedSession(Replay=[[events(1)], lost(), [events(2), END]])
         seen = []
 

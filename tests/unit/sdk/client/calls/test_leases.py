@@ -4,14 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._client.calls import leases
-from statehouse._client.session import session as sessions
 from statehouse.errors import LeaseHeldError, LeaseLostError
 from statehouse.models import leases as models
 from statehouse.models.leases import HeldLease
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.scripted_session import ScriptedSession, lost, rejected
+from tests.fakes.scripted_session import MODULES_WITH_CLOCK, ScriptedSession, lost, rejected
 
 
 @pytest.fixture
@@ -19,7 +18,7 @@ def clock(monkeypatch):
     """A fake clock for all modules. The test sets `now_s`."""
     clock = SimpleNamespace(now_s=1000.0)
     clock.monotonic = lambda: clock.now_s
-    for module in (leases, models, sessions):
+    for module in (leases, models, *MODULES_WITH_CLOCK):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

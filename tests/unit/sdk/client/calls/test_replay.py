@@ -5,7 +5,6 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from statehouse._client.session import session as sessions
 from statehouse.errors import DeadlineExceededError, InvalidRequestError, UnavailableError
 from statehouse_proto.v2 import common_pb2 as common
 
@@ -131,12 +130,12 @@ class TestFailures:
         assert time.monotonic() - started_s > 0.4
 
     def test_stalled_replay_moves_to_another_node(self, ten_commits, fake, monkeypatch):
-        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
+        monkeypatch.setattr("statehouse._client.session.streams.STREAM_S_MAX", 0.3)
         fake.nodes[0].script("Replay", Stall())
         assert commit_timestamps(ten_commits.replay("a")) == list(range(1, 11))
 
     def test_a_slow_reader_misses_nothing(self, ten_commits, fake, monkeypatch):
-        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.2)
+        monkeypatch.setattr("statehouse._client.session.streams.STREAM_S_MAX", 0.2)
         events = ten_commits.replay("a")
         seen = [next(events).commit_ts]
         time.sleep(0.4)
@@ -197,7 +196,7 @@ class TestFollow:
         assert watcher.wait_for(70) == list(range(1, 71))
 
     def test_idle_watcher_reconnects_and_misses_nothing(self, ten_commits, fake, monkeypatch):
-        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
+        monkeypatch.setattr("statehouse._client.session.streams.STREAM_S_MAX", 0.3)
         watcher = Watcher(ten_commits)
         watcher.wait_for(10)
         eventually(lambda: fake.nodes[0].count("Replay") >= 3)
@@ -205,7 +204,7 @@ class TestFollow:
         assert watcher.wait_for(11) == list(range(1, 12))
 
     def test_leaves_each_silent_node_early(self, ten_commits, fake, monkeypatch):
-        monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
+        monkeypatch.setattr("statehouse._client.session.streams.STREAM_S_MAX", 0.3)
         # The second attempt waits longer. It gets its messages, and is reopened when it is idle.
         fake.nodes[0].script("Replay", Stall(), None, Stall())
         watcher = Watcher(ten_commits)

@@ -161,7 +161,7 @@ def test_timeout_gives_later_calls_more_time():
     session = ScriptedSession()
     session.timeout_s = 30
     started_s = time.monotonic() - ATTEMPT_TIMEOUT_S
-    session._note_overload("Commit", started_s, status_codes.timed_out("node:1"))
+    session.admission.note_overload("Commit", started_s, status_codes.timed_out("node:1"))
     assert session.retry_state("Commit").timeout_s(time.monotonic()) > 2 * ATTEMPT_TIMEOUT_S
 
 
@@ -169,7 +169,7 @@ def test_lease_is_renewed_while_other_commits_wait():
     session = ScriptedSession(
         Commit=[state.CommitResponse(commit_ts=8, versions=[1])],
     )
-    session._limits["Commit"] = saturated_limit()
+    session.admission._limits["Commit"] = saturated_limit()
     lease = HeldLease("n", "a", "lock", "me", 10**6)
     lease._set_held(7, 0.0)
     assert session.run(leases.renew(session, lease)) == 0.0
@@ -178,7 +178,7 @@ def test_lease_is_renewed_while_other_commits_wait():
 
 def test_wait_for_a_lease_does_not_queue_behind_waits_for_other_leases():
     session = ScriptedSession(WaitForLease=[state.WaitForLeaseResponse(ended=True)])
-    session._limits["WaitForLease"] = saturated_limit()
+    session.admission._limits["WaitForLease"] = saturated_limit()
     lease = HeldLease("n", "a", "lock", "me", 10**6)
     session.run(leases._wait_for_end(session, lease, float("inf")))
     assert session.unused() == {}
@@ -195,7 +195,7 @@ def test_wait_for_a_lease_does_not_queue_behind_waits_for_other_leases():
 def test_call_that_waits_for_a_resource_holds_no_slot(name, quota, response):
     rejection = FailedAttempt(OverloadedError("", quota), True, Certainty.NOT_APPLIED)
     session = ScriptedSession(**{name: [rejection, response]})
-    limit, in_flight = session._limits[name], []
+    limit, in_flight = session.admission._limits[name], []
 
     async def sleep(_wait_s):
         in_flight.append(limit._in_flight)
@@ -212,7 +212,7 @@ def test_call_that_waits_for_a_resource_holds_no_slot(name, quota, response):
 def test_queued_commit_is_not_reported_as_aborted_if_a_concurrent_call_was_sent():
     async def scenario():
         session = ScriptedSession(Commit=[state.CommitResponse(commit_ts=8)])
-        session._limits["Commit"], session.timeout_s = saturated_limit(), 0.05
+        session.admission._limits["Commit"], session.timeout_s = saturated_limit(), 0.05
         commit = PendingCommit(session, [])
         first = asyncio.create_task(commit.send())
         await asyncio.sleep(0)

@@ -7,7 +7,7 @@ import time
 
 import grpc
 import pytest
-from statehouse._client.session import retry, session
+from statehouse._client.session import retry
 from statehouse._client.session.endpoints import AVOID_AFTER_TIMEOUT_S
 from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse.errors import ConnectionError as NoConnection
@@ -79,8 +79,10 @@ class TestFindingTheLeader:
         with connect(fake.url) as client:
             put(client)
             # A leader change alone triggers a refresh of the member list.
-            monkeypatch.setattr(session, "MEMBERS_AGE_S_MAX", 3600.0)
-            monkeypatch.setattr(session, "MEMBERS_AGE_AFTER_FAILURE_S_MAX", 0.0)
+            monkeypatch.setattr("statehouse._client.session.nodes.MEMBERS_AGE_S_MAX", 3600.0)
+            monkeypatch.setattr(
+                "statehouse._client.session.nodes.MEMBERS_AGE_AFTER_FAILURE_S_MAX", 0.0
+            )
             fake.nodes += [FakeNode(fake, "n4"), FakeNode(fake, "n5")]
             fake.elect(fake.nodes[3])
             assert client.get_state("a", "k").value == 1
@@ -96,7 +98,7 @@ class TestFindingTheLeader:
         fake.stop()
 
     def test_silent_membership_changes_are_discovered(self, connect, monkeypatch):
-        monkeypatch.setattr(session, "MEMBERS_AGE_S_MAX", 0.0)
+        monkeypatch.setattr("statehouse._client.session.nodes.MEMBERS_AGE_S_MAX", 0.0)
         fake = FakeCluster(1)
         with connect(fake.url) as client:
             put(client)
@@ -515,7 +517,7 @@ class TestSilentLeader:
 
     @pytest.fixture(autouse=True)
     def short_idle_timeout(self, monkeypatch):
-        monkeypatch.setattr(session, "LEADER_IDLE_TIMEOUT_S", 0.1)
+        monkeypatch.setattr("statehouse._client.session.streams.LEADER_IDLE_TIMEOUT_S", 0.1)
 
     def test_a_listing_moves_to_the_new_leader(self, client, fake):
         put(client)

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from statehouse._client.session import session
+from statehouse._client.session import nodes, streams
 
 WAIT_S = 0.2
 
@@ -13,8 +13,9 @@ def slow_messages(client, fake, monkeypatch):
     """Three keys, and streams whose first message takes longer than any early timeout."""
     for key in "abc":
         client.put("a", key, 1)
-    for name in ("READER_IDLE_TIMEOUT_S", "LEADER_IDLE_TIMEOUT_S", "STREAM_S_MAX"):
-        monkeypatch.setattr(session, name, WAIT_S)
+    monkeypatch.setattr(nodes, "READER_IDLE_TIMEOUT_S", WAIT_S)
+    for name in ("LEADER_IDLE_TIMEOUT_S", "STREAM_S_MAX"):
+        monkeypatch.setattr(streams, name, WAIT_S)
     fake.followers_serve_reads = True
     for node in fake.nodes:
         monkeypatch.setattr(node, "handle_stream", delayed(node.handle_stream))

@@ -1,7 +1,6 @@
 """A client stays bound to one cluster when nodes of several clusters respond."""
 
 import pytest
-from statehouse._client.session import session
 from statehouse._client.transport import channel
 from statehouse.errors import (
     HistoryReplacedError,
@@ -84,7 +83,7 @@ class TestTwoClusters:
     @pytest.fixture
     def two_clusters(self, monkeypatch):
         # A node that times out is ignored, and a busy machine may be slow.
-        monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
+        monkeypatch.setattr("statehouse._client.session.membership.MEMBERS_TIMEOUT_S", 60.0)
         first, second = FakeCluster(1), FakeCluster(1)
         second.cluster_id = "second"
         yield first, second

@@ -9,7 +9,7 @@ from statehouse.errors import DeadlineExceededError, InvalidRequestError
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.scripted_session import ScriptedSession, lost, rejected
+from tests.fakes.scripted_session import MODULES_WITH_CLOCK, ScriptedSession, lost, rejected
 
 TIMEOUT = timed_out("n1")
 
@@ -25,7 +25,8 @@ def session_with_clock(monkeypatch, **script):
 
     session.stream = timed_stream
     clock = SimpleNamespace(monotonic=lambda: sum(lengths_s))
-    monkeypatch.setattr("statehouse._client.session.session.time", clock)
+    for module in MODULES_WITH_CLOCK:
+        monkeypatch.setattr(module, "time", clock)
     return session, lengths_s
 
 

@@ -1,6 +1,7 @@
 """The retry policy: what is retried, when, for how long, and the final error."""
 
 import pytest
+from statehouse._client.session.methods import METHODS, TRAITS
 from statehouse._client.session.retry import (
     ATTEMPT_TIMEOUT_MAX_S,
     ATTEMPT_TIMEOUT_S,
@@ -9,17 +10,14 @@ from statehouse._client.session.retry import (
     CONFLICT_PAUSE_MAX_S,
     FIRST_CONTACT_S,
     LAST_ATTEMPT_S,
-    RULES,
     ConflictRetry,
     RetryState,
     Rule,
     next_attempt_timeout_s,
 )
-from statehouse._client.session.session import SERVICES
 from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse._shared.deadline import EXTENSION_S_MAX
-from statehouse_proto.services import methods
 from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import errors
@@ -51,7 +49,7 @@ def final_error(retry, *failures, now_s=0.0):
 
 
 def test_every_method_of_the_native_services_has_a_rule():
-    assert set(RULES) == {name for service in SERVICES for name in methods(service)}
+    assert set(TRAITS) == set(METHODS)
 
 
 def test_first_retry_is_immediate_and_backoff_grows_to_a_bound():

@@ -235,7 +235,7 @@ def put(client, key="k", value=1):
 
 
 def stream_to(client, node):
-    return client._session._transport._channels[node.address]._exchange
+    return client._session.nodes.transport._channels[node.address]._exchange
 
 
 class TestThroughTheClient:

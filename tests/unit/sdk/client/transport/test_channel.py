@@ -156,7 +156,7 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
 
 def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
     monkeypatch.setattr("statehouse._client.transport.channel.CONNECTED_S", 0.0)
-    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    monkeypatch.setattr("statehouse._client.session.nodes.MEMBERS_AGE_S_MAX", 1000.0)
     fake = FakeCluster(1)
     with connect(fake.url) as client:
         client.put("a", "k", 0)
@@ -169,7 +169,7 @@ def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
 
 def test_burst_of_tasks_shares_one_check(monkeypatch):
     monkeypatch.setattr("statehouse._client.transport.channel.CONNECTED_S", 1000.0)
-    monkeypatch.setattr("statehouse._client.session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    monkeypatch.setattr("statehouse._client.session.nodes.MEMBERS_AGE_S_MAX", 1000.0)
     fake = FakeCluster(1)
 
     async def burst():
@@ -204,7 +204,7 @@ def test_channel_is_replaced_after_a_dns_failure(monkeypatch):
     monkeypatch.setattr("statehouse._client.transport.channel.REDIAL_S", 0.0)
     address = "a..invalid:1"  # Malformed, so that no name server is asked.
     with Statehouse(address, timeout=1) as client:
-        transport = client._session._transport
+        transport = client._session.nodes.transport
         first = transport.channel(address)
         first.may_be_balanced = False
         with pytest.raises(UnavailableError):
