@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import anyio
 import pytest
+from statehouse._client.calls.transactions import sending
 from statehouse._shared import cleanup
 from statehouse.errors import EffectUnknownError
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -337,7 +338,7 @@ def test_a_commit_whose_response_met_ctrl_c_is_not_denied_in_an_outage(cluster, 
         tx = client.begin_transaction()
         tx.put(agent_id, "paid", 10)
         with (
-            patch.object(tx, "_record_commit", side_effect=KeyboardInterrupt),
+            patch.object(sending, "_record_commit", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
             tx.commit()

@@ -26,6 +26,7 @@ from statehouse._client.calls.rerun_diffs import ATTRIBUTES_KEY as ATTRIBUTES_KE
 from statehouse._client.calls.search import search
 from statehouse._client.calls.selection import Filter as Filter
 from statehouse._client.calls.selection import Name, Row
+from statehouse._client.calls.transactions import sending
 from statehouse._client.calls.transactions.outside_reads import Agent as Agent
 from statehouse._client.calls.transactions.outside_reads import Block as Block
 from statehouse._client.calls.transactions.outside_reads import OutsideReads as OutsideReads
@@ -347,9 +348,13 @@ async def detach(client: AsyncStatehouse, work: AsyncCleanup) -> None:
 
 async def learn_outcome(client: AsyncStatehouse, tx: AsyncTransaction) -> int:
     """Return the commit_ts after an interrupted `commit`, or 0 unless it is known to have one."""
-    learn = tx._learn_outcome  # `commit` would also send what has never been sent
-    commit_ts: int = await session_of(client).run(learn)
+    commit_ts: int = await session_of(client).run(sending.learn_outcome, tx)
     return commit_ts
+
+
+async def check_first_attempt(tx: AsyncTransaction, agent_id: str) -> None:
+    """Raise AlreadyCommittedError if the agent's history has a commit with `tx`'s retry key."""
+    await tx._session.run(sending.check_first_attempt, tx, agent_id)
 
 
 def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded) -> None:

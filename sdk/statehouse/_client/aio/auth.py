@@ -15,7 +15,8 @@ from statehouse import config
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.calls import auth, reads
 from statehouse._client.calls.scope import Scope
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.drivers import AsyncSession
 from statehouse._client.wire.requests import checked_name, checked_number
 from statehouse.errors import InvalidRequestError, NotFoundError

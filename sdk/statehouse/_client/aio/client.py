@@ -63,7 +63,7 @@ from statehouse._client.calls.past import BoundSession, Past
 from statehouse._client.calls.rerun import Backtest
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search import search
-from statehouse._client.calls.transactions import outside_reads, slips
+from statehouse._client.calls.transactions import outside_reads, reading, slips
 from statehouse._client.session import diversion
 from statehouse._client.session.drivers import AsyncSession, open_session
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
@@ -1592,7 +1592,7 @@ class AsyncStatehouse:
                 tx._is_applications = True
                 async with tx:
                     if metadata.get("idempotency_key") is not None:
-                        await self._session.run(tx._choose_snapshot)
+                        await self._session.run(reading.choose_snapshot, tx)
                     with slips.Watch(self._session.op_ids, tx):
                         result = await self._session.result_of(fn(tx))
                     callbacks.checked_result(result, "fn")

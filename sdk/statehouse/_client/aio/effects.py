@@ -30,6 +30,7 @@ from statehouse._client.aio.leases import AsyncLease, AsyncLeases
 from statehouse._client.aio.transaction import AsyncTransaction
 from statehouse._client.calls import history, interruptions, leases, reads, replay
 from statehouse._client.calls.scope import Scope
+from statehouse._client.calls.transactions import sending
 from statehouse._client.session.drivers import AsyncSession
 from statehouse._client.wire import commits, requests
 from statehouse._shared import markers, name_boundary
@@ -344,7 +345,7 @@ class EffectStore:
                 tx.delete(self._agent_id, effect.record_key, if_unchanged_since=started_at)
 
     async def _learn_outcome(self, tx: AsyncTransaction | None) -> int:
-        return 0 if tx is None else await self._session.run(tx._learn_outcome)
+        return 0 if tx is None else await self._session.run(sending.learn_outcome, tx)
 
     async def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""

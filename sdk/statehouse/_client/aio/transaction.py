@@ -9,6 +9,7 @@ from statehouse._client.algorithms.search.embedder import Embedder
 from statehouse._client.calls.reads import typed_records
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search.search import Search
+from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.drivers import AsyncSession
 from statehouse._values.converter import Default, Value, from_json
@@ -130,7 +131,7 @@ class AsyncTransaction(BaseTransaction):
             InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return await self._session.run(self._get, agent_id, key, namespace)
+        return await self._session.run(reading.get, self, agent_id, key, namespace)
 
     async def get_many(
         self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
@@ -149,7 +150,7 @@ class AsyncTransaction(BaseTransaction):
             TooLargeError: There are too many keys, or the transaction has read more than 4,096.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return await self._session.run(self._get_many, agent_id, keys, namespace)
+        return await self._session.run(reading.get_many, self, agent_id, keys, namespace)
 
     async def read(self, *queries: Get | Scan) -> list[Any]:
         """Run several reads, across agents, in one request. The commit checks each of them.
@@ -164,7 +165,7 @@ class AsyncTransaction(BaseTransaction):
             InvalidRequestError: A query has its own `at`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return await self._session.run(self._read_all, queries)
+        return await self._session.run(reading.read_all, self, queries)
 
     async def list_keys(
         self,
@@ -198,7 +199,7 @@ class AsyncTransaction(BaseTransaction):
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return await self._session.run(
-            self._list_keys, agent_id, prefix, namespace, limit, reverse, after
+            reading.list_keys, self, agent_id, prefix, namespace, limit, reverse, after
         )
 
     async def scan_prefix(
@@ -232,7 +233,7 @@ class AsyncTransaction(BaseTransaction):
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         records = await self._session.run(
-            self._scan, agent_id, prefix, namespace, limit, reverse, after
+            reading.scan, self, agent_id, prefix, namespace, limit, reverse, after
         )
         return typed_records(records, type, agent_id)
 
@@ -278,7 +279,7 @@ class AsyncTransaction(BaseTransaction):
         request = Search(
             *scope, query, prefix, limit, embedder, mode, text, where, verified=self._verified
         )
-        return await self._session.run(self._search, request)
+        return await self._session.run(reading.search, self, request)
 
     async def commit(self) -> int:
         """Commit the transaction, and wait until it is durable on a quorum.
@@ -300,7 +301,7 @@ class AsyncTransaction(BaseTransaction):
             TransactionError: It has already ended or expired, a lease or claim prevents it, or an
                 increment failed. This call wrote nothing.
         """
-        return await self._session.run(self._commit)
+        return await self._session.run(sending.commit, self)
 
     async def __aenter__(self) -> Self:
         if self._is_applications:

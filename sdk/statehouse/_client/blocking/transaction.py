@@ -10,6 +10,7 @@ from statehouse._client.algorithms.search.embedder import Embedder
 from statehouse._client.calls.reads import typed_records
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search.search import Search
+from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.drivers import BlockingSession
 from statehouse._values.converter import Default, Value, from_json
@@ -129,7 +130,7 @@ class Transaction(BaseTransaction):
             InvalidRequestError: The value is only known at commit time, as after `increment`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return self._session.run(self._get, agent_id, key, namespace)
+        return self._session.run(reading.get, self, agent_id, key, namespace)
 
     def get_many(
         self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
@@ -148,7 +149,7 @@ class Transaction(BaseTransaction):
             TooLargeError: There are too many keys, or the transaction has read more than 4,096.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return self._session.run(self._get_many, agent_id, keys, namespace)
+        return self._session.run(reading.get_many, self, agent_id, keys, namespace)
 
     def read(self, *queries: Get | Scan) -> list[Any]:
         """Run several reads, across agents, in one request. The commit checks each of them.
@@ -163,7 +164,7 @@ class Transaction(BaseTransaction):
             InvalidRequestError: A query has its own `at`.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return self._session.run(self._read_all, queries)
+        return self._session.run(reading.read_all, self, queries)
 
     def list_keys(
         self,
@@ -197,7 +198,7 @@ class Transaction(BaseTransaction):
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return self._session.run(
-            self._list_keys, agent_id, prefix, namespace, limit, reverse, after
+            reading.list_keys, self, agent_id, prefix, namespace, limit, reverse, after
         )
 
     def scan_prefix(
@@ -230,7 +231,9 @@ class Transaction(BaseTransaction):
             TooLargeError: The transaction has read more than 64 ranges.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        records = self._session.run(self._scan, agent_id, prefix, namespace, limit, reverse, after)
+        records = self._session.run(
+            reading.scan, self, agent_id, prefix, namespace, limit, reverse, after
+        )
         return typed_records(records, type, agent_id)
 
     def search(
@@ -275,7 +278,7 @@ class Transaction(BaseTransaction):
         request = Search(
             *scope, query, prefix, limit, embedder, mode, text, where, verified=self._verified
         )
-        return self._session.run(self._search, request)
+        return self._session.run(reading.search, self, request)
 
     def commit(self) -> int:
         """Commit the transaction, and wait until it is durable on a quorum.
@@ -297,7 +300,7 @@ class Transaction(BaseTransaction):
             TransactionError: It has already ended or expired, a lease or claim prevents it, or an
                 increment failed. This call wrote nothing.
         """
-        return self._session.run(self._commit)
+        return self._session.run(sending.commit, self)
 
     def __enter__(self) -> Self:
         if self._is_applications:

@@ -7,7 +7,8 @@ from typing import Final
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.calls import reads
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import commits, requests
 from statehouse._values import codec

@@ -7,7 +7,8 @@ from statehouse_proto.v2 import access_pb2
 
 from statehouse import errors
 from statehouse._client.calls import reads
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse.models.auth import Access, RoleChange, User, UserChange
 

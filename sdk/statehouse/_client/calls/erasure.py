@@ -11,7 +11,8 @@ from statehouse import errors
 from statehouse._client.calls import cluster, partial_names
 from statehouse._client.calls.erasure_progress import wait_until_cleared
 from statehouse._client.calls.transactions.idempotency import StepKey, check_unused, step_key
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests

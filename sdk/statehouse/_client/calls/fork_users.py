@@ -14,7 +14,8 @@ from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.calls import reads, replay
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import attributes as wire_attributes
 from statehouse.config import DEFAULT_USER_METADATA, user_metadata

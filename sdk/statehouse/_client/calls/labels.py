@@ -2,7 +2,8 @@
 
 from statehouse import errors
 from statehouse._client.calls import history
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
 from statehouse.models.events import LabelChange

@@ -10,7 +10,9 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._client.calls import cluster
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions import sending
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._client.session.session import Session
 from statehouse._client.transport.failure import FailedAttempt
@@ -213,7 +215,7 @@ class Release:
 
 async def _release_abandoned(session: Session, lease: HeldLease, tx: BaseTransaction) -> None:
     """Release a lease whose acquisition was interrupted, instead of waiting for its TTL."""
-    if commit_ts := await tx._learn_outcome(session):
+    if commit_ts := await sending.learn_outcome(session, tx):
         lease._set_held(commit_ts, time.monotonic())
         await Release(lease).run(session)
 

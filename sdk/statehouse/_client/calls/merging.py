@@ -23,7 +23,8 @@ from statehouse._client.algorithms.merge.steps import MergeStep, merge_steps
 from statehouse._client.algorithms.merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._client.calls import history, ownership, partial_names, reads
 from statehouse._client.calls.transactions.idempotency import StepKey, check_unused, step_key
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.calls.ttl_changes import changes_of_ttl
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session

@@ -7,7 +7,8 @@ from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse import errors
 from statehouse._client.calls import reads, rule_crossings
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import commits, decode
 from statehouse.models.events import RemovalChange, RuleChange

@@ -9,7 +9,8 @@ from typing import Any, Final, Self
 
 from statehouse import errors
 from statehouse._client.calls import history, replay
-from statehouse._client.calls.transactions.transaction import BaseTransaction, committed
+from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
 from statehouse.models.events import CursorChange, ReplayEvent

@@ -9,6 +9,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._client.calls import history, ownership, partial_names, reads, replay
+from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.calls.ttl_changes import changes_of_ttl
 from statehouse._client.session.session import Session
@@ -65,14 +66,14 @@ async def revert(
     tx = begin(_with_defaults(metadata, f"revert of commit {commit_ts}", causes))
     try:
         # Erasing a deleted key creates no new version. This range read detects such an erasure.
-        await tx._list_keys(session, agent_id, keys[0], None, 1, False, "")
+        await reading.list_keys(session, tx, agent_id, keys[0], None, 1, False, "")
         for key in keys:
             # Comparing versions would miss that the agent was removed, if a fork with its id
             # has inherited the same version number.
             tx.require(agent_id, key, unchanged_since=commit_ts)
         advice = "write the correct values directly"
         await _write_back(session, tx, before, keys, declarations, advice)
-        return await tx._commit(session)
+        return await sending.commit(session, tx)
     except errors.ConflictError as error:
         raise _revert_conflict(error, commit_ts) from None
     finally:
@@ -196,7 +197,7 @@ async def roll_back(
         await _write_back(session, tx, before, keys, declarations, advice)
         if attributes:
             tx.set_attributes(agent_id, attributes)
-        return await tx._commit(session)
+        return await sending.commit(session, tx)
     except (errors.TooLargeError, errors.TransactionAbortedError) as error:
         cause = error.cause if isinstance(error, errors.TransactionAbortedError) else error
         if isinstance(cause, errors.TooLargeError) and cause.limit_name.startswith(_COMMIT_LIMITS):

@@ -6,15 +6,9 @@ from typing import Final
 
 from statehouse._client.session.concurrency import ConcurrencyLimit
 from statehouse._client.session.methods import TRAITS
-from statehouse._client.session.retry import (
-    ATTEMPT_TIMEOUT_S,
-    RetryState,
-    next_attempt_timeout_s,
-)
+from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S, RetryState, next_attempt_timeout_s
 from statehouse._client.transport.failure import FailedAttempt
-from statehouse.errors import (
-    OverloadedError,
-)
+from statehouse.errors import OverloadedError
 
 _RESOURCE_QUOTAS: Final = frozenset({"watchers", "user_leases_max", "user_expiry_backlog_max"})
 """Quotas on the number of watchers, leases and pending expiries. A call that exceeds one releases

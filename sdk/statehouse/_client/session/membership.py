@@ -12,16 +12,10 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse._client.session.methods import TRAITS
 from statehouse._client.session.nodes import Nodes
 from statehouse._client.transport import routes
-from statehouse._client.transport.channel import (
-    CONNECT_TIMEOUT_S,
-    advertised_address,
-)
+from statehouse._client.transport.channel import CONNECT_TIMEOUT_S, advertised_address
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._shared.deadline import Deadline
-from statehouse.errors import (
-    MixedClustersError,
-    StatehouseError,
-)
+from statehouse.errors import MixedClustersError, StatehouseError
 
 MEMBERS_TIMEOUT_S: Final = 0.5
 

@@ -15,12 +15,8 @@ from statehouse_proto.services import (
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._client.session.retry import (
-    Rule,
-)
-from statehouse._client.transport.channel import (
-    CallSpec,
-)
+from statehouse._client.session.retry import Rule
+from statehouse._client.transport.channel import CallSpec
 from statehouse._client.transport.framing import FIELDS
 
 _SERVICES: Final = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE)

@@ -8,20 +8,13 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from statehouse._client.session.endpoints import Endpoints
-from statehouse._client.session.retry import (
-    RetryState,
-)
+from statehouse._client.session.retry import RetryState
 from statehouse._client.transport import routes
-from statehouse._client.transport.channel import (
-    ChannelPool,
-)
+from statehouse._client.transport.channel import ChannelPool
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.transport.local.transport import LocalTransport
 from statehouse._client.transport.shared_loop import SharedTransport
-from statehouse.errors import (
-    HistoryReplacedError,
-    OverloadedError,
-)
+from statehouse.errors import HistoryReplacedError, OverloadedError
 
 _log = logging.getLogger("statehouse")
 

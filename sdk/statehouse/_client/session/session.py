@@ -32,26 +32,16 @@ from statehouse._client.session.methods import (
 from statehouse._client.session.nodes import Nodes, reader_timeout_s
 from statehouse._client.session.read_limit import counted
 from statehouse._client.session.resumption import StreamPosition
-from statehouse._client.session.retry import (
-    ATTEMPT_TIMEOUT_S,
-    RetryState,
-    Rule,
-)
+from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S, RetryState, Rule
 from statehouse._client.transport import after_fork
-from statehouse._client.transport.channel import (
-    CallSpec,
-    ChannelPool,
-)
+from statehouse._client.transport.channel import CallSpec, ChannelPool
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.transport.framing import FIELDS
 from statehouse._client.transport.idle_timeouts import IdleTimeouts
 from statehouse._client.transport.local.transport import LocalTransport
 from statehouse._values.cache import SharingCache
 from statehouse.config import ClientConfig
-from statehouse.errors import (
-    HistoryRewrittenError,
-    ServerError,
-)
+from statehouse.errors import HistoryRewrittenError, ServerError
 
 Attempt = Callable[[str, CallSpec, Any, float, float], Awaitable[Any]]
 """Has the signature of `ChannelPool.call`."""

@@ -14,9 +14,7 @@ from statehouse._client.session.membership import Membership
 from statehouse._client.session.methods import TRAITS, for_leader, is_load_balanced
 from statehouse._client.session.nodes import Nodes, reader_timeout_s
 from statehouse._client.session.resumption import TIME_FACTORS, Stalls, StreamPosition
-from statehouse._client.session.retry import (
-    RetryState,
-)
+from statehouse._client.session.retry import RetryState
 from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.transport.idle_timeouts import IdleTimeouts

@@ -4,7 +4,7 @@ from datetime import timedelta
 from itertools import count
 
 import pytest
-from statehouse._client.calls.transactions.transaction import BaseTransaction
+from statehouse._client.calls.transactions import sending
 from statehouse.cli.commands import expire
 from statehouse.conversations import tag_thread
 from statehouse.errors import NoLeaderError, OutcomeUnknownError, OverloadedError
@@ -28,17 +28,17 @@ def idle_threads(client, monkeypatch):
 @pytest.fixture
 def fail_second_thread(monkeypatch):
     """Make the erasure of t2 raise what `make_error` returns, instead of or after its commit."""
-    commit, numbers = BaseTransaction._commit, count(1)
+    commit, numbers = sending.commit, count(1)
 
     def install(make_error, *, is_committed=False):
-        async def failing_commit(tx, session):
+        async def failing_commit(session, tx):
             if next(numbers) != 2:
-                return await commit(tx, session)
+                return await commit(session, tx)
             if is_committed:
-                await commit(tx, session)
+                await commit(session, tx)
             raise make_error()
 
-        monkeypatch.setattr(BaseTransaction, "_commit", failing_commit)
+        monkeypatch.setattr(sending, "commit", failing_commit)
 
     return install
 

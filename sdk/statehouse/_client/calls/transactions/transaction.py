@@ -1,5 +1,7 @@
 """The state of a transaction: buffered writes, the read set, and the outcome of the commit.
 
+It performs no I/O: `reading.py` makes its reads, and `sending.py` commits it.
+
 Commits use optimistic concurrency control (Kung and Robinson, 1981): every key and range that was
 read is sent as a precondition, which the state machine validates when it applies the commit.
 """
@@ -8,31 +10,19 @@ import os
 import random
 import time
 import warnings
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Final, Protocol
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits
-from statehouse._client.calls import reads
-from statehouse._client.calls.search import search
-from statehouse._client.calls.transactions import (
-    lease_blocks,
-    outside_reads,
-    own_writes,
-    retry_keys,
-    slips,
-)
-from statehouse._client.calls.transactions.commit import PendingCommit, pending_commit
-from statehouse._client.calls.transactions.idempotency import IdempotencyKey, note_commit, step_key
+from statehouse._client.calls.transactions import outside_reads, own_writes
+from statehouse._client.calls.transactions.commit import PendingCommit
+from statehouse._client.calls.transactions.idempotency import IdempotencyKey, step_key
 from statehouse._client.calls.transactions.provenance import Provenance
-from statehouse._client.session.session import Session
-from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.wire import attributes as wire_attributes
-from statehouse._client.wire import commits, decode, requests
+from statehouse._client.wire import commits, requests
 from statehouse._shared import markers
 from statehouse._values import codec
 from statehouse._values.codec import Encoded
@@ -50,7 +40,7 @@ from statehouse.models.history import Head
 from statehouse.models.leases import HeldLease
 from statehouse.models.ownership import Ownership
 from statehouse.models.search import SearchHit
-from statehouse.models.state import Get, Scan, StateResult
+from statehouse.models.state import StateResult
 
 KeyAddress = bytes
 """The namespace, agent id and key, encoded as protobuf fields."""
@@ -60,18 +50,13 @@ Stored = tuple[state.Record, int]
 
 OperationResult = str | int | bool | None
 
-RangeRequest = state.ListKeysRequest | state.ScanRequest | state.Query
-
-ReadCall = Callable[[Session, Any], Awaitable[tuple[list[Any], int]]]
-"""Returns its results, and the commit_ts at which they were read."""
-
 _APPEND_SUFFIX: Final = "0000000000000000-0000"
 """A placeholder, for length checks, of the suffix that the commit adds to an appended key."""
 
 _OWN_COMMIT: Final = 2**64 - 1
 """A label target that stands for the commit that sets the label."""
 
-_OPEN, _COMMITTED, _ABORTED, _EXPIRED = "open", "committed", "aborted", "expired"
+OPEN, COMMITTED, ABORTED, EXPIRED = "open", "committed", "aborted", "expired"
 
 
 _random = random.Random()
@@ -109,7 +94,7 @@ class BaseTransaction(outside_reads.Block):
     """Whether this repeated an earlier commit with its idempotency key, and so wrote nothing."""
     _idempotency_key: IdempotencyKey | None = None
     _retry_key: RetryKey | None = None
-    _state = _OPEN
+    _state = OPEN
     _commit_attempted = False
     _expires_s: float | None = None
     _verified: bool | Head = False
@@ -480,6 +465,18 @@ class BaseTransaction(outside_reads.Block):
         """
         self._inputs().link(self._address(agent_id, prefix, namespace))
 
+    def _observe_search(
+        self, agent: outside_reads.Agent, hits: Sequence[SearchHit], read_at: int
+    ) -> None:
+        """Record the hits of a search. If that adds no input, record its point instead."""
+        inputs = self._inputs()
+        count = len(inputs)
+        for rank, hit in enumerate(hits, 1):
+            if hit.record.version:  # Its own writes are no inputs.
+                self.observe(agent[1], hit.record, namespace=agent[0], rank=rank)
+        if len(inputs) == count:
+            inputs.note_point(markers.SEARCHED_AT, read_at)
+
     def _inputs(self) -> Provenance:
         self._check_usable()
         if self._provenance is None:
@@ -667,7 +664,7 @@ class BaseTransaction(outside_reads.Block):
             TransactionFinishedError: It has already committed.
             OutcomeUnknownError: A commit was sent, and its outcome is unknown.
         """
-        if self._state == _COMMITTED:
+        if self._state == COMMITTED:
             raise errors.TransactionFinishedError(
                 f"transaction {self.txn_id} is committed and cannot be aborted"
             )
@@ -676,173 +673,26 @@ class BaseTransaction(outside_reads.Block):
                 f"transaction {self.txn_id} was sent and may be committed; call commit() again to"
                 " find out"
             )
-        if self._state == _OPEN:
-            self._end(_ABORTED)
+        if self._state == OPEN:
+            self._end(ABORTED)
 
-    # -- Committing -------------------------------------------------------------------------------
+    # -- State -------------------------------------------------------------------------------------
 
     def _is_unfinished(self) -> bool:
-        return self._state != _COMMITTED and self._state != _ABORTED
+        return self._state != COMMITTED and self._state != ABORTED
 
     # `warn` is bound here because modules may be gone at interpreter shutdown.
     def __del__(self, warn: Callable[..., None] = warnings.warn) -> None:
         # It has no operations if its scope rejected it before __init__ ran.
-        if self._state == _OPEN and vars(self).get("_operations") and not self._commit_attempted:
+        if self._state == OPEN and vars(self).get("_operations") and not self._commit_attempted:
             message = f"{self!r} was never committed, so nothing was written"
             warn(f"{message}: call commit(), or use `with`", RuntimeWarning, stacklevel=2)
-
-    async def _commit(self, session: Session) -> int:
-        self._commit_attempted = True
-        if session.watch_starts and not (self._skips_queue or self._is_in_doubt()):
-            for start in session.watch_starts.copy():
-                await start.learn_before_commit(session)
-        fences = await self._fences(session) if lease_blocks.blocks.get() else ()
-        if not self._is_in_doubt():
-            self._check_usable()
-            if fences or self._outside is not None:
-                self._add_implied_conditions(fences)
-        for watch in slips.watches.get():
-            if self._operations and not self._is_coordination:
-                watch.note_commit(session.op_ids, self)
-        # The block may end while a task of it still commits. The release waits for that.
-        for fence in fences:
-            fence.lease._cleanups.add(self)
-        try:
-            if self._idempotency_key is not None:
-                response = await self._send_once(session, self._idempotency_key)
-            elif self._retry_key is not None:
-                response = await self._send_as_retry(session, self._retry_key)
-            else:
-                response = await self._send(session)
-        finally:
-            for fence in fences:
-                fence.lease._cleanups.discard(self)
-        if outside_reads.blocks.get():
-            outside_reads.note_commit(session.config, self._operations, response)
-        return self._record_commit(response)
-
-    async def _fences(self, session: Session) -> Sequence[lease_blocks.Block]:
-        # An effect's outcome and a lease's release must be recorded even by a former holder.
-        if self._is_coordination and self._begins_under is None:
-            return ()
-        fences = await lease_blocks.fences_of(session, self._operations)
-        acquired = self._begins_under and lease_blocks.lock_of(self._begins_under)
-        return [fence for fence in fences if lease_blocks.lock_of(fence.lease) != acquired]
-
-    def _add_implied_conditions(self, fences: Iterable[lease_blocks.Block]) -> None:
-        """Require what was read outside to be unchanged, and the leases of the blocks around it."""
-        conditions = [] if self._outside is None else list(self._outside.conditions())
-        try:
-            conditions += [fence.condition() for fence in fences]
-        except errors.LeaseLostError:
-            self._end(_ABORTED)
-            raise
-        required = set(self._preconditions)
-        for condition in dict.fromkeys(conditions):
-            if condition not in required:
-                self._require(condition)
-
-    async def _learn_outcome(self, session: Session) -> int:
-        """Return the commit_ts after an interrupted commit, or 0 unless it is known to have one.
-
-        A commit that may have been sent is sent again. Any other transaction is aborted.
-        """
-        self._abort_on_error()
-        if self.commit_ts is None and self._is_in_doubt():
-            with suppress(errors.StatehouseError):
-                await self._commit(session)
-        return self.commit_ts or 0
-
-    async def _send(self, session: Session) -> state.CommitResponse:
-        pending = self._pending
-        if pending is None:
-            provenance = [] if self._provenance is None else self._provenance.fields(self._metadata)
-            pending = self._pending = pending_commit(session, self._fields(), provenance)
-            if self._retry_key is not None:
-                pending.fixed_op = retry_keys.op_of(self._retry_key, self.namespace)
-        try:
-            return await pending.send(skips_queue=self._skips_queue)
-        except errors.TransactionError as error:
-            if isinstance(error, errors.OutcomeUnknownError):
-                error.transaction = self
-            if not _is_retryable(error):
-                self._end(_ABORTED)
-            elif not pending.uncertain:
-                # The caller may add operations before retrying, so build a new request.
-                self._pending = None
-            self._check_cursors(error)
-            raise
-
-    async def _send_once(self, session: Session, key: IdempotencyKey) -> state.CommitResponse:
-        """Commit, or return the response of an earlier commit with the same idempotency key."""
-        # After a read, the writes and the caller's result depend on state that the first commit
-        # may not have seen, so they say nothing about whether the request is the same.
-        has_read = self._read_at is not None or key.is_step
-        try:
-            response = await self._send(session)
-        except errors.IdempotencyKeyError as error:
-            if has_read:
-                raise key.committed_error(error.commit_ts) from None
-            raise
-        if response.duplicate and has_read:
-            self._end(_ABORTED)
-            raise key.committed_error(response.commit_ts)
-        self.is_duplicate = response.duplicate
-        return response
-
-    async def _send_as_retry(self, session: Session, key: RetryKey) -> state.CommitResponse:
-        """Commit with the key's op id, or return the response of an earlier commit with it."""
-        try:
-            return await self._send(session)
-        except errors.ConflictError as conflict:
-            # Only a stored conflict keeps every other attempt from committing with this op id.
-            if not conflict._is_op_id_unused:  # not for applications
-                key.sequence += 1
-            raise
-        except FailedAttempt as refusal:
-            is_expired = isinstance(refusal.error, errors.OutcomeUnknownError)
-        is_in_doubt = self._is_in_doubt()
-        self._end(_ABORTED)
-        if is_expired:
-            if is_in_doubt:
-                raise retry_keys.unknown_error()
-            raise await retry_keys.expired_error(session)
-        # An earlier attempt sent another transaction, and either committed it or met a conflict.
-        operations = state.CommitRequest.FromString(b"".join(self._operations)).operations
-        agents = ((each.namespace, each.agent_id) for each in operations if each.agent_id)
-        agent = next(agents, None)
-        event = agent and await retry_keys.first_event(session, key, *agent, self.txn_id)
-        if not event:
-            raise retry_keys.unknown_error()
-        # If only the metadata differs, such as the traceparent, this gets the first response.
-        self._metadata = event.metadata.SerializeToString()
-        with suppress(FailedAttempt, errors.TransactionError):
-            response = await self._send(session)
-            self.is_duplicate = True
-            return response
-        self._end(_ABORTED)
-        raise retry_keys.committed_error(event.commit_ts)
-
-    async def _check_first_attempt(self, session: Session, agent_id: str) -> None:
-        """Raise AlreadyCommittedError if the agent's history has a commit with the retry key."""
-        if (key := self._retry_key) is None:
-            return
-        event = await retry_keys.first_event(session, key, self.namespace, agent_id, self.txn_id)
-        if event is not None:
-            raise retry_keys.committed_error(event.commit_ts)
 
     def _set_idempotency_key(self, key: str) -> None:
         if isinstance(key, RetryKey):
             self._retry_key, self.txn_id = key, key.txn_id(self.namespace)
         else:
             self._idempotency_key = IdempotencyKey(self.namespace, key)
-
-    async def _choose_snapshot(self, session: Session) -> None:
-        """With an idempotency key, read from before its commit, or raise AlreadyCommittedError."""
-        if self._idempotency_key is not None and self._read_at is None:
-            unused_at = await self._idempotency_key.unused_at(session)
-            if self._read_at is None:
-                self._read_at = unused_at
 
     def _mark_step(self, *names: object) -> bool:
         """Make this a step of the current `keyed_request`. Return whether there is one."""
@@ -853,44 +703,40 @@ class BaseTransaction(outside_reads.Block):
         if self._idempotency_key is not None and not self._idempotency_key.is_step:
             raise errors.InvalidRequestError(f"{method}() cannot be combined with idempotency_key")
 
-    def _record_commit(self, response: state.CommitResponse) -> int:
-        note_commit()
-        if self._results is not None:
-            for result in response.results:
-                if result.operation not in self._results:
-                    continue  # A repeated ownership declaration.
-                outcome: OperationResult = not result.skipped
-                if result.HasField("key"):
-                    outcome = result.key
-                elif result.HasField("sum"):
-                    outcome = result.sum
-                self._results[result.operation] = outcome
-        self.commit_ts = response.commit_ts
-        self.committed_at_us = response.committed_at_us
-        self.versions = response.versions[:]
-        for index, subscription, change in self._acknowledged:
-            subscription._set_position(change.position, self.versions[index])
-        self._end(_COMMITTED)  # Last, so that after Ctrl-C a repeat does whatever is left.
-        return response.commit_ts
-
-    def _check_cursors(self, error: errors.TransactionError) -> None:
-        """Raise CursorMovedError if the conflict is on the cursor of a subscription."""
-        if not isinstance(error, errors.ConflictError):
-            return
-        moved_cursors = {conflict.key for conflict in error.conflicts if not conflict.agent_id}
-        for _, _, change in self._acknowledged:
-            if f"cursor {change.name}" in moved_cursors:
-                raise errors.CursorMovedError(
-                    f"nothing was committed: another subscriber moved the cursor {change.name!r},"
-                    " or an earlier acknowledgement did whose call was cancelled; subscribe again"
-                    " to continue from its position",
-                    error.conflicts,
-                ) from None
-
     def _abort_on_error(self) -> None:
         """Abort, unless a commit was sent whose outcome is unknown."""
         if self._is_unfinished() and not self._is_in_doubt():
-            self._end(_ABORTED)
+            self._end(ABORTED)
+
+    def _check_usable(self) -> None:
+        if self._state == OPEN and self._pending is None and self._expires_s is None:
+            return
+        if self._state in (COMMITTED, ABORTED):
+            raise errors.TransactionFinishedError(
+                f"transaction {self.txn_id} is already {self._state}; begin a new one"
+            )
+        if self._is_in_doubt():
+            raise errors.OutcomeUnknownError(
+                f"transaction {self.txn_id} was sent and may be committed; only commit() is allowed"
+            )
+        expired = self._expires_s is not None and time.monotonic() >= self._expires_s
+        if expired or self._state == EXPIRED:
+            self._end(EXPIRED)
+            raise errors.TransactionExpiredError(
+                f"transaction {self.txn_id} expired before its commit; nothing was written, begin a"
+                " new one"
+            )
+
+    def _is_in_doubt(self) -> bool:
+        """Whether a commit was sent and its outcome is unknown."""
+        if self._pending is None or self._state == COMMITTED:
+            return False
+        return self._pending.may_have_committed
+
+    def _end(self, state: str) -> None:
+        self._state = state
+        # This also releases its op id.
+        self._pending = None
 
     def __repr__(self) -> str:
         count = len(self._operations)
@@ -993,202 +839,13 @@ class BaseTransaction(outside_reads.Block):
             raise _too_many("preconditions", limits.TRANSACTION_PRECONDITIONS_MAX)
         self._preconditions.append(precondition)
 
-    def _fields(self) -> list[bytes]:
-        """Encode the commit request, except for its op id and provenance."""
-        txn_id = commits.TXN_ID + self.txn_id.encode()
-        fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
-        if self._idempotency_key is not None:
-            fields.append(self._idempotency_key.field())
-        if self._read:
-            fields.append(commits.earliest_read(min(at for _, at in self._read.values())))
-        if self._metadata is not None:
-            fields.append(commits.field(commits.METADATA, self._metadata))
-        return fields
-
-    def _check_usable(self) -> None:
-        if self._state == _OPEN and self._pending is None and self._expires_s is None:
-            return
-        if self._state in (_COMMITTED, _ABORTED):
-            raise errors.TransactionFinishedError(
-                f"transaction {self.txn_id} is already {self._state}; begin a new one"
-            )
-        if self._is_in_doubt():
-            raise errors.OutcomeUnknownError(
-                f"transaction {self.txn_id} was sent and may be committed; only commit() is allowed"
-            )
-        expired = self._expires_s is not None and time.monotonic() >= self._expires_s
-        if expired or self._state == _EXPIRED:
-            self._end(_EXPIRED)
-            raise errors.TransactionExpiredError(
-                f"transaction {self.txn_id} expired before its commit; nothing was written, begin a"
-                " new one"
-            )
-
-    def _is_in_doubt(self) -> bool:
-        """Whether a commit was sent and its outcome is unknown."""
-        if self._pending is None or self._state == _COMMITTED:
-            return False
-        return self._pending.may_have_committed
-
-    def _end(self, state: str) -> None:
-        self._state = state
-        # This also releases its op id.
-        self._pending = None
-
-    # -- Reads ------------------------------------------------------------------------------------
-
-    async def _get(
-        self, session: Session, agent_id: str, key: str, namespace: str | None
-    ) -> StateResult:
-        self._check_usable()
-        address = self._address(agent_id, key, namespace)
-        if address not in self._written and address not in self._read:
-            await self._choose_snapshot(session)
-            while True:
-                request = reads.get_request(address, asked_at := self._read_at, self._verified)
-                response: state.GetResponse = await session.unary("Get", request)
-                if self._read_at is None:
-                    self._read_at = response.served_at
-                # Otherwise a concurrent first read chose the snapshot while this one was in flight.
-                if self._read_at in (asked_at, response.served_at):
-                    break
-            self._record_read(address, (response.record, response.served_at))
-        return self._known(address, key)
-
-    async def _get_many(
-        self, session: Session, agent_id: str, keys: Iterable[str], namespace: str | None
-    ) -> dict[str, StateResult]:
-        self._check_usable()
-        request = self._request(
-            state.GetManyRequest, namespace, agent_id=agent_id, keys=keys, verified=self._verified
-        )
-        addresses = {key: self._address(agent_id, key, namespace) for key in request.keys}
-        known_addresses = self._written.keys() | self._read.keys()
-        request.keys[:] = [
-            key for key, address in addresses.items() if address not in known_addresses
-        ]
-        if request.keys:
-            records = await self._read_at_snapshot(session, _read_many, request)
-            for key, stored in zip(request.keys, records, strict=True):
-                self._record_read(addresses[key], stored)
-        return {key: self._known(address, key) for key, address in addresses.items()}
-
-    async def _list_keys(self, session: Session, *key_range: Any) -> list[str]:
-        results = await self._read_range(session, state.ListKeysRequest, _read_keys, *key_range)
-        return [result.key for result in results]
-
-    async def _scan(self, session: Session, *key_range: Any) -> list[StateResult]:
-        return await self._read_range(session, state.ScanRequest, reads.scan, *key_range)
-
-    async def _read_range(
-        self,
-        session: Session,
-        kind: type[state.ListKeysRequest | state.ScanRequest],
-        read: ReadCall,
-        agent_id: str,
-        prefix: str,
-        namespace: str | None,
-        limit: int | None,
-        reverse: bool,
-        after: str,
-    ) -> list[StateResult]:
-        """Read one page of a key range, with this transaction's writes applied."""
-        self._check_usable()
-        page = requests.page(prefix, limit, after, reverse)
-        request = self._request(
-            kind, namespace, agent_id=agent_id, prefix=prefix, page=page, verified=self._verified
-        )
-        if limit == 0:
-            return []
-        buffered = self._own_writes_in(request)
-        return self._merge_page(
-            request, limit, buffered, await self._read_at_snapshot(session, read, request)
-        )
-
-    async def _search(self, session: Session, query: search.Search) -> list[SearchHit]:
-        self._check_usable()
-        await self._choose_snapshot(session)
-        agent = query.namespace, query.agent_id
-        own = own_writes.SearchOverlay(self._written, agent, query.prefix, query.limit, query.where)
-        query = replace(query, limit=own.stored_limit).repeatable()
-        hits, served_at = await search.search(session, query, self._read_at)
-        if self._read_at is None:
-            self._read_at = served_at
-        elif served_at != self._read_at:
-            # A concurrent first read chose the snapshot while this one was in flight.
-            hits, _ = await search.search(session, query, self._read_at)
-        hits = own.apply(hits)
-        self._observe_search(agent, hits, self._read_at)
-        self._outside_reads().note_records(agent, [h.record for h in hits if h.record.version])
-        return hits
-
-    def _observe_search(
-        self, agent: outside_reads.Agent, hits: Sequence[SearchHit], read_at: int
-    ) -> None:
-        """Record the hits of a search. If that adds no input, record its point instead."""
-        inputs = self._inputs()
-        count = len(inputs)
-        for rank, hit in enumerate(hits, 1):
-            if hit.record.version:  # Its own writes are no inputs.
-                self.observe(agent[1], hit.record, namespace=agent[0], rank=rank)
-        if len(inputs) == count:
-            inputs.note_point(markers.SEARCHED_AT, read_at)
-
-    async def _read_all(self, session: Session, queries: tuple[Get | Scan, ...]) -> list[Any]:
-        self._check_usable()
-        if any(query.at is not None for query in queries):
-            raise errors.InvalidRequestError(
-                "a transaction reads from one snapshot; use the client to read at another point"
-            )
-        messages = [requests.query(query.namespace or self.namespace, query) for query in queries]
-        buffers = [[] if item.HasField("key") else self._own_writes_in(item) for item in messages]
-        request = requests.build(state.ReadManyRequest, queries=messages, verified=self._verified)
-        pages = await self._read_at_snapshot(session, _read_queries, request) if queries else []
-        results: list[Any] = []
-        for query, message, writes, result in zip(queries, messages, buffers, pages, strict=True):
-            if isinstance(query, Get):
-                address = self._address(query.agent_id, query.key, query.namespace)
-                if address not in self._written:
-                    self._record_read(address, result)
-                results.append(self._known(address, query.key))
-            elif query.limit == 0:
-                results.append([])
-            else:
-                records = [decode.result_of(*stored) for stored in result]
-                results.append(self._merge_page(message, query.limit, writes, records))
-        return results
+    # -- The read set -----------------------------------------------------------------------------
 
     def _record_read(self, address: KeyAddress, stored: Stored) -> None:
         """Add a key to the read set. Its first read counts."""
         if address not in self._read:
             self._require(commits.expects_version(address, stored[0].version))
             self._read[address] = stored
-
-    def _known(self, address: KeyAddress, key: str) -> StateResult:
-        """Return a new result for a key that this transaction has written or read."""
-        if address in self._written:
-            return own_writes.record_of(key, self._written[address])
-        return decode.result_of(*self._read[address], key)
-
-    def _merge_page(
-        self,
-        request: RangeRequest,
-        limit: int | None,
-        buffered: list[StateResult],
-        committed_records: list[StateResult],
-    ) -> list[StateResult]:
-        """Apply buffered writes to a page, and add the range that it covers to the read set."""
-        reverse = request.page.reverse
-        if limit is not None and len(committed_records) == request.page.limit:
-            # Buffered writes after the end of this page belong to the next page.
-            end = committed_records[-1].key
-            buffered = [write for write in buffered if not _is_after(write.key, end, reverse)]
-        by_key = {result.key: result for result in (*committed_records, *buffered)}
-        live_records = [result for result in by_key.values() if result.exists]
-        page = sorted(live_records, key=lambda result: result.key, reverse=reverse)[:limit]
-        last = page[-1].key if len(page) == limit else ""
-        self._record_range(request, last)
-        return page
 
     def _require_unwritten(self, agent_id: str, prefix: str, since: int) -> None:
         """Fail the commit if any key with the prefix was written after commit_ts `since`."""
@@ -1201,12 +858,6 @@ class BaseTransaction(outside_reads.Block):
         self._record_read(address, (state.Record(version=record.version), record.served_at))
         if self._read[address][0].version != record.version:
             self._require(commits.expects_version(address, record.version))
-
-    def _record_range(self, request: RangeRequest, last: str) -> None:
-        """Add a range to the read set, up to the key `last`; "" means the end of the prefix."""
-        names = request.namespace, request.agent_id, request.prefix
-        page = request.page
-        self._require_range(*names, page.after, last, page.reverse, self._read_at or 0)
 
     def _require_range(
         self,
@@ -1235,61 +886,6 @@ class BaseTransaction(outside_reads.Block):
             raise _too_many("ranges", limits.TRANSACTION_RANGES_MAX)
         self._ranges += (encoded,)
 
-    def _own_writes_in(self, request: RangeRequest) -> list[StateResult]:
-        """Return the buffered writes and deletes within a range.
-
-        Also raises the request's page limit by the number of deletes, which may each remove a
-        result.
-        """
-        page, agent = request.page, (request.namespace, request.agent_id)
-        buffered = [
-            own_writes.record_of(key, value)
-            for key, value in own_writes.under(self._written, agent, request.prefix)
-            if not page.after or _is_after(key, page.after, page.reverse)
-        ]
-        if page.HasField("limit"):
-            page.limit += sum(not result.exists for result in buffered)
-        return buffered
-
-    async def _read_at_snapshot(self, session: Session, read: ReadCall, request: Any) -> list[Any]:
-        await self._choose_snapshot(session)
-        if self._read_at is not None:
-            request.at.commit_ts = self._read_at
-        results, served_at = await read(session, request)
-        if self._read_at is None:
-            self._read_at = served_at
-        elif served_at != self._read_at:
-            request.at.commit_ts = self._read_at
-            results, _ = await read(session, request)
-        return results
-
-
-async def _read_many(session: Session, request: state.GetManyRequest) -> tuple[list[Stored], int]:
-    records, served_at = await reads.stored_records(session, request)
-    return [(record, served_at) for record in records], served_at
-
-
-async def _read_queries(session: Session, request: state.ReadManyRequest) -> tuple[list[Any], int]:
-    return await reads.read_many(session, request, lambda record, served_at: (record, served_at))
-
-
-async def _read_keys(
-    session: Session, request: state.ListKeysRequest
-) -> tuple[list[StateResult], int]:
-    """List keys as records without values."""
-    keys, served_at = await reads.list_keys(session, request)
-    return [StateResult(None, 0, 0, True, key) for key in keys], served_at
-
-
-def _is_after(key: str, other: str, reverse: bool) -> bool:
-    return key < other if reverse else key > other
-
-
-def _is_retryable(error: errors.StatehouseError) -> bool:
-    if isinstance(error, errors.TransactionAbortedError):
-        return isinstance(error.cause, errors.UnavailableError)
-    return isinstance(error, errors.OutcomeUnknownError)
-
 
 def _too_many(items: str, maximum: int) -> errors.TooLargeError:
     """Return the error for a transaction that exceeds a count limit."""
@@ -1299,17 +895,3 @@ def _too_many(items: str, maximum: int) -> errors.TooLargeError:
         maximum,
         maximum + 1,
     )
-
-
-async def committed(session: Session, tx: BaseTransaction, subject: str, advice: str) -> int:
-    """Commit, and raise the cause itself instead of a TransactionAbortedError.
-
-    `subject` and `advice` complete the message of an OutcomeUnknownError.
-    """
-    try:
-        return await tx._commit(session)
-    except errors.TransactionAbortedError as error:
-        raise (error.cause or error) from None
-    except errors.OutcomeUnknownError as error:
-        text = f"{subject} may or may not have been committed; {advice} ({error.cause})"
-        raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None

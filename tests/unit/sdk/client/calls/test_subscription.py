@@ -3,6 +3,7 @@
 import pytest
 from statehouse._client.blocking.transaction import Transaction
 from statehouse._client.calls.subscription import SubscriptionReader
+from statehouse._client.calls.transactions import sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse.errors import (
@@ -187,7 +188,7 @@ class TestInATransaction:
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
         assert reader.position == 5
-        session.run(tx._commit(session))
+        session.run(sending.commit(session, tx))
         assert (reader.position, reader.version) == (7, 4)
         operation = session.requests["Commit"][0].operations[1]
         assert (operation.namespace, operation.agent_id) == ("n", "")
@@ -206,7 +207,7 @@ class TestInATransaction:
         tx.acknowledge(reader, 9)
         tx.acknowledge(reader, 8)
         tx.acknowledge(reader, 3)
-        session.run(tx._commit(session))
+        session.run(sending.commit(session, tx))
         assert (reader.position, reader.version) == (9, 5)
         positions = [
             operation.system_change.cursor.position
@@ -220,7 +221,7 @@ class TestInATransaction:
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
         with pytest.raises(CursorMovedError) as raised:
-            session.run(tx._commit(session))
+            session.run(sending.commit(session, tx))
         assert raised.value.conflicts[0].key == "cursor c"
 
     def test_other_conflicts_are_reported_as_conflicts(self):
@@ -229,7 +230,7 @@ class TestInATransaction:
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         with pytest.raises(ConflictError) as raised:
-            session.run(tx._commit(session))
+            session.run(sending.commit(session, tx))
         assert type(raised.value) is ConflictError
 
 

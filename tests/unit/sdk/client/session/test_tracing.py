@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.calls import cluster
 from statehouse._client.session import tracing
 from statehouse.errors import ConflictError, OutcomeUnknownError
 from statehouse.integrations._base.clients import Clients
@@ -227,14 +228,14 @@ def test_commit_call_that_is_overtaken_by_another_does_not_write_twice(fake, spa
         async with AsyncStatehouse(fake.url, tracing=True) as client:
             tx = client.begin_transaction()
             tx.write("scout", "goal", 1)
-            status = client._session.status
+            status = cluster.any_status
 
-            async def status_after_other_commit():
-                monkeypatch.setattr(client._session, "status", status)
+            async def status_after_other_commit(session):
+                monkeypatch.setattr(cluster, "any_status", status)
                 assert await tx.commit() == 1
-                return await status()
+                return await status(session)
 
-            monkeypatch.setattr(client._session, "status", status_after_other_commit)
+            monkeypatch.setattr(cluster, "any_status", status_after_other_commit)
             return await tx.commit()
 
     assert asyncio.run(commit()) == 1
