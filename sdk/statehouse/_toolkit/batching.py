@@ -10,10 +10,12 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from statehouse import Get, Scan
+from statehouse._client.session import diversion
 from statehouse.errors import UnavailableError
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+_ReadKey = tuple[asyncio.AbstractEventLoop, Hashable, object]
 
 # A transaction is limited to 1,024 operations and 3 MiB, and a read to 1,024 keys. These limits
 # leave headroom for key names and framing.
@@ -72,7 +74,7 @@ class ConcurrentCalls:
 
     def __init__(self) -> None:
         self._admissions: dict[asyncio.AbstractEventLoop, _Admission] = {}
-        self._unsent_reads: dict[tuple[asyncio.AbstractEventLoop, Hashable], _SharedRead] = {}
+        self._unsent_reads: dict[_ReadKey, _SharedRead] = {}
 
     @asynccontextmanager
     async def admitted(self) -> AsyncIterator[None]:
@@ -105,12 +107,8 @@ class ConcurrentCalls:
             read_all: Returns one result per request. It must be safe to repeat: if it fails, each
                 caller repeats its own request, and so gets only its own error.
         """
-        from statehouse._toolkit.calls import (
-            current_rerun,  # Slow to import, and help needs this module.
-        )
-
         # The task reads as its first caller does, which in a rerun is in the past.
-        unsent_key = asyncio.get_running_loop(), (key, current_rerun())
+        unsent_key: _ReadKey = asyncio.get_running_loop(), key, diversion.current.get()
         shared_read = self._unsent_reads.get(unsent_key)
         if shared_read is None:
             task = asyncio.create_task(self._send(unsent_key, read_all))
@@ -133,7 +131,7 @@ class ConcurrentCalls:
         return (await read_all([request]))[0]
 
     async def _send(
-        self, unsent_key: Any, read_all: Callable[[list[Any]], Awaitable[list[Any]]]
+        self, unsent_key: _ReadKey, read_all: Callable[[list[Any]], Awaitable[list[Any]]]
     ) -> list[Any]:
         # With an eager task factory, this starts before the first request has been added.
         await asyncio.sleep(0)

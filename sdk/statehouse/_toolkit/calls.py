@@ -1,4 +1,4 @@
-"""The calls that only the tools make. Unlike `client.tooling`, they are not public."""
+"""The calls and types of the client that only the tools use. `client.tooling` has public ones."""
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
@@ -84,10 +84,7 @@ async def wait_for_earlier_erasures(
 ) -> tuple[str, ...]:
     """Wait until every disk is clear of all erasures so far, and return who is not."""
     wait = erasure_progress.wait_for_earlier_erasures
-    waiting: tuple[str, ...] = await session_of(client).run(
-        wait, client.namespace, wait_s, on_progress
-    )
-    return waiting
+    return await session_of(client).run(wait, client.namespace, wait_s, on_progress)
 
 
 class ClusterTime(NamedTuple):
@@ -133,8 +130,7 @@ async def read_changed(
     An omitted result is no `StateResult`, and has only `key`, `commit_ts` and `committed_at_us`.
     """
     request = scope_of(client).read_changed(queries)
-    results: list[Any] = (await session_of(client).run(reads.read_many, request))[0]
-    return results
+    return (await session_of(client).run(reads.read_many, request))[0]
 
 
 async def read_encoded(
@@ -148,8 +144,7 @@ async def read_encoded(
     """
     result_of = partial(decode.encoded_result_of, make_result)
     request = scope_of(client).read_changed((query, ALL_VALUES) for query in queries)
-    results: list[Any] = (await session_of(client).run(reads.read_many, request, result_of))[0]
-    return results
+    return (await session_of(client).run(reads.read_many, request, result_of))[0]
 
 
 class Keys(NamedTuple):
@@ -170,8 +165,7 @@ async def newest_rows(
     """Return a page of the records that a filter selects, the most recently updated first."""
     request = _selection(client, keys, only_items=keys.only_items, newest=True)
     page = requests.checked_number(offset, "offset"), requests.checked_number(limit, "limit")
-    rows: list[Row] = await session_of(client).run(selection.rows, request, filter, *page)
-    return rows
+    return await session_of(client).run(selection.rows, request, filter, *page)
 
 
 async def list_paths(
@@ -181,8 +175,7 @@ async def list_paths(
     limit = requests.checked_number(limit, "limit")
     position = after and {"agent_id": after[0], "key": after[1]}
     request = _selection(client, keys, delimiter=delimiter, after=position, limit=limit)
-    result: tuple[list[Name], bool] = await session_of(client).run(selection.paths, request)
-    return result
+    return await session_of(client).run(selection.paths, request)
 
 
 def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.ScanRequest:
@@ -201,10 +194,7 @@ async def search_agents(
     request = search.Search(
         scope.namespace, agent_prefix, query, verified=scope.verified, **options
     )
-    hits: list[tuple[str, SearchHit]] | None = await session_of(client).run(
-        search.search_agents, request, scope.at(None)
-    )
-    return hits
+    return await session_of(client).run(search.search_agents, request, scope.at(None))
 
 
 async def examine_erasure(client: AsyncStatehouse, agent_id: str, key: str) -> erasure.Examination:
@@ -215,8 +205,7 @@ async def examine_erasure(client: AsyncStatehouse, agent_id: str, key: str) -> e
         client.namespace, agent_id, change, reason="", metadata=None, forks=False, remove=False
     )
     await session_of(client).run(ownership.check_erasure, client.namespace, agent_id, change)
-    examination: erasure.Examination = await session_of(client).run(erasure.examine, request)
-    return examination
+    return await session_of(client).run(erasure.examine, request)
 
 
 async def erase_examined(
@@ -248,8 +237,7 @@ async def erase_examined(
         examined_at=examined_at,
     )
     await session_of(client).run(ownership.check_erasure, client.namespace, agent_id, change)
-    status: ErasureStatus = await session_of(client).run(erasure.erase, request, wait_s, None)
-    return status
+    return await session_of(client).run(erasure.erase, request, wait_s, None)
 
 
 async def merge_approved(
@@ -273,8 +261,7 @@ async def merge_approved(
         claims=scope_of(client).write_claims(),
         approve=approve,
     )
-    merged: Merge = await session_of(client).run(merging.merge_agents, request)
-    return merged
+    return await session_of(client).run(merging.merge_agents, request)
 
 
 async def set_label_if_version(
@@ -294,8 +281,7 @@ async def set_label_if_version(
 
     async def set_label(if_version: int) -> int:
         arguments = scope_of(client).transaction(metadata), agent_id, name, at, if_version
-        commit_ts: int = await session_of(client).run(labels.set_label, *arguments)
-        return commit_ts
+        return await session_of(client).run(labels.set_label, *arguments)
 
     try:
         return await set_label(version)
@@ -325,8 +311,7 @@ async def live_forks(
         remove=False,
         claims=scope_of(client).write_claims(),
     )
-    result: tuple[list[str], bool] = await session_of(client).run(erasure.live_forks, request)
-    return result
+    return await session_of(client).run(erasure.live_forks, request)
 
 
 async def fork_unless_written(
@@ -348,8 +333,7 @@ async def detach(client: AsyncStatehouse, work: AsyncCleanup) -> None:
 
 async def learn_outcome(client: AsyncStatehouse, tx: AsyncTransaction) -> int:
     """Return the commit_ts after an interrupted `commit`, or 0 unless it is known to have one."""
-    commit_ts: int = await session_of(client).run(sending.learn_outcome, tx)
-    return commit_ts
+    return await session_of(client).run(sending.learn_outcome, tx)
 
 
 async def check_first_attempt(tx: AsyncTransaction, agent_id: str) -> None:
@@ -366,11 +350,6 @@ def trusted_head(client: Statehouse | AsyncStatehouse) -> Head | None:
     """Return the head that a client verifies its reads against, if it has one."""
     verified = scope_of(client).verified
     return verified if isinstance(verified, Head) else None
-
-
-def current_rerun() -> object:
-    """Return what identifies the run of a rerun that this code belongs to, or None."""
-    return diversion.current.get()
 
 
 def rerun_points(agent_id: str, name: str) -> list[int] | None:

@@ -1,24 +1,21 @@
-"""Converts between the blocking and the asyncio client, for code that serves both kinds."""
+"""Converts between the blocking and the asyncio client, and reaches the private parts of either."""
 
 import asyncio
 import time
 from collections.abc import Callable
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.blocking.client import Statehouse
 from statehouse._client.calls.scope import Scope
-from statehouse._client.session.drivers import (
-    AsyncSession,
-    BlockingSession,
-    InlineSession,
-    WorkerSession,
-    open_session,
-)
+from statehouse._client.session.drivers import AsyncSession, BlockingSession, open_session
 from statehouse._client.session.drivers import run_inline as run_inline
+from statehouse._client.session.session import Session
 from statehouse._client.transport.local.transport import LocalTransport
 from statehouse._shared.threads import in_thread
+from statehouse._toolkit.view_sessions import InlineSession, WorkerSession
 from statehouse.config import ClientConfig
 
 Client = TypeVar("Client", Statehouse, AsyncStatehouse)
@@ -27,21 +24,20 @@ Result = TypeVar("Result")
 
 def inline_view(client: Statehouse) -> AsyncStatehouse:
     """Return the asyncio API over a blocking client's connections. Drive it with `run_inline`."""
-    return _new_client(
-        AsyncStatehouse, InlineSession(session_of(client)), client, owns_session=False
-    )
+    session = InlineSession(client._session)
+    return AsyncStatehouse._on_session(session, client._config, client._scope, owns_session=False)
 
 
 def new_blocking_client(like: Statehouse | AsyncStatehouse) -> Statehouse:
     """Create a blocking client with its own connections, and another's settings and scope."""
     session = open_session(BlockingSession, config_of(like))
-    return _new_client(Statehouse, session, like, owns_session=True)
+    return Statehouse._on_session(session, like._config, like._scope, owns_session=True)
 
 
 def new_async_client(like: Statehouse | AsyncStatehouse) -> AsyncStatehouse:
     """Create an asyncio client with its own connections, and another's settings and scope."""
     session = open_session(AsyncSession, config_of(like))
-    return _new_client(AsyncStatehouse, session, like, owns_session=True)
+    return AsyncStatehouse._on_session(session, like._config, like._scope, owns_session=True)
 
 
 def keep_node_if_dropped(client: Statehouse | AsyncStatehouse, keeps_node: bool) -> None:
@@ -72,9 +68,9 @@ async def run_in_worker(
     This keeps a function that alternates between reading and computing off the event loop. If the
     caller is cancelled, the function ends at its next read.
     """
-    with closing(WorkerSession(session_of(client))) as session:
-        blocking_view = _new_client(Statehouse, session, client, owns_session=False)
-        return await in_thread(function, blocking_view)
+    with closing(WorkerSession(cast("AsyncSession", client._session))) as session:
+        view = Statehouse._on_session(session, client._config, client._scope, owns_session=False)
+        return await in_thread(function, view)
 
 
 async def sleep(client: AsyncStatehouse, seconds: float) -> None:
@@ -93,16 +89,16 @@ def without_root_spans(client: Client) -> Client:
     """
     if not config_of(client).tracing:
         return client
-    session = session_of(client).without_root_spans()
-    return _new_client(type(client), session, client, owns_session=False)
+    session = client._session.without_root_spans()
+    return client._on_session(session, client._config, client._scope, owns_session=False)
 
 
-def session_of(client: Statehouse | AsyncStatehouse) -> Any:
+def session_of(client: AsyncStatehouse) -> AsyncDriver:
     return client._session  # a view shares its connections
 
 
 def _local_transport(client: Statehouse | AsyncStatehouse) -> LocalTransport | None:
-    transport = session_of(client).nodes.transport  # no public option decides when a node stops
+    transport = cast("Session", client._session).nodes.transport  # only its owner asks, no view
     return transport if isinstance(transport, LocalTransport) else None
 
 
@@ -113,10 +109,3 @@ def config_of(client: Statehouse | AsyncStatehouse) -> ClientConfig:
 
 def scope_of(client: Statehouse | AsyncStatehouse) -> Scope:
     return client._scope  # a view reads the same namespace and point
-
-
-def _new_client(
-    kind: type[Client], session: Any, like: Statehouse | AsyncStatehouse, *, owns_session: bool
-) -> Client:
-    create = kind._on_session  # the public constructor opens a session of its own
-    return create(session, config_of(like), scope_of(like), owns_session=owns_session)

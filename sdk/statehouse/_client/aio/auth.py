@@ -12,12 +12,12 @@ from typing import Any, Unpack
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.calls import auth, reads
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.transactions.sending import committed
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.session.drivers import AsyncSession
 from statehouse._client.wire.requests import checked_name, checked_number
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.auth import (
@@ -44,7 +44,7 @@ class AsyncAuth(AsyncGroup):
     """
 
     def __init__(
-        self, session: AsyncSession, scope: Scope, client_config: config.ClientConfig
+        self, session: AsyncDriver, scope: Scope, client_config: config.ClientConfig
     ) -> None:
         super().__init__(session, scope)
         self._config = client_config

@@ -30,6 +30,7 @@ from statehouse._client.aio.activity import AsyncActivityLog
 from statehouse._client.aio.auth import AsyncAuth
 from statehouse._client.aio.cluster import AsyncCluster
 from statehouse._client.aio.cursors import AsyncCursors
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.aio.effects import Action, AsyncEffects, EffectStore, OnUnknown, attribution
 from statehouse._client.aio.integrity import AsyncIntegrity
 from statehouse._client.aio.labels import AsyncLabels
@@ -207,12 +208,17 @@ class AsyncStatehouse:
                 "token is None, so this client would have the program's own rights. Reject a"
                 " request that has no token; to act as the program, omit the argument"
             )
-        self._session = open_session(AsyncSession, self._config)
+        self._session: AsyncDriver = open_session(AsyncSession, self._config)
         self._scope = Scope(self._config.namespace)
 
     @classmethod
     def _on_session(
-        cls, session: Any, settings: config.ClientConfig, scope: Scope, *, owns_session: bool
+        cls,
+        session: AsyncDriver,
+        settings: config.ClientConfig,
+        scope: Scope,
+        *,
+        owns_session: bool,
     ) -> Self:
         """Construct a client from resolved settings, on an existing session."""
         client = cls.__new__(cls)
@@ -1669,8 +1675,7 @@ class AsyncStatehouse:
         past: Past,
         fn: Callable[[AsyncTransaction, ReplayEvent], Awaitable[Any]],
     ) -> None:
-        session: Any = BoundSession(self._session, past)
-        tx = AsyncTransaction(session, backtest.scope, None, None)
+        tx = AsyncTransaction(BoundSession(self._session, past), backtest.scope, None, None)
         tx.txn_id, tx._read_at = past.event.txn_id, past.at
         event = backtest.reruns[past.event.commit_ts].event
         result, error = None, None

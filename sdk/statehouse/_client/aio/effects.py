@@ -25,13 +25,13 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2.state_pb2 import ListAgentsRequest
 
 from statehouse import limits
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.aio.leases import AsyncLease, AsyncLeases
 from statehouse._client.aio.transaction import AsyncTransaction
 from statehouse._client.calls import history, interruptions, leases, reads, replay
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.transactions import sending
-from statehouse._client.session.drivers import AsyncSession
 from statehouse._client.wire import commits, requests
 from statehouse._shared import markers, name_boundary
 from statehouse._values import callbacks, codec, converter, effect_values, http_errors
@@ -254,7 +254,7 @@ class EffectStore:
     """The effects of one agent. Reads are linearizable, whatever the scope."""
 
     def __init__(
-        self, session: AsyncSession, scope: Scope, agent_id: str, metadata: Metadata | None = None
+        self, session: AsyncDriver, scope: Scope, agent_id: str, metadata: Metadata | None = None
     ) -> None:
         self._session = session
         self._metadata = metadata or Metadata()

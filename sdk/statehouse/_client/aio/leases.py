@@ -13,12 +13,12 @@ from typing import Self, Unpack
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import limits
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.calls import leases, reads
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.transactions import lease_blocks
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.session.drivers import AsyncSession
 from statehouse._client.wire.requests import checked_name, checked_us, checked_wait_s
 from statehouse.errors import InvalidRequestError, LeaseLostError, StaleOwnerError, StatehouseError
 from statehouse.models.events import MetadataFields
@@ -37,7 +37,7 @@ class AsyncLease(HeldLease):
 
     def __init__(
         self,
-        session: AsyncSession,
+        session: AsyncDriver,
         scope: Scope,
         agent_id: str,
         name: str,

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Self
 
+from statehouse._client.aio.driver import AsyncDriver
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.subscription import SubscriptionReader
-from statehouse._client.session.drivers import AsyncSession
 from statehouse.models.events import ReplayEvent
 
 
@@ -21,7 +21,7 @@ class AsyncSubscription(SubscriptionReader):
     """
 
     def __init__(
-        self, session: AsyncSession, scope: Scope, name: str, agent_id: str, prefix: str
+        self, session: AsyncDriver, scope: Scope, name: str, agent_id: str, prefix: str
     ) -> None:
         super().__init__(scope.namespace, name, agent_id, prefix, scope.write_claims())
         self._session = session

@@ -13,12 +13,12 @@ from typing import Any, Unpack
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
+from statehouse._client.blocking.driver import Driver
 from statehouse._client.blocking.group import Group
 from statehouse._client.calls import auth, reads
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.transactions.sending import committed
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.session.drivers import BlockingSession
 from statehouse._client.wire.requests import checked_name, checked_number
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.auth import (
@@ -44,9 +44,7 @@ class Auth(Group):
     the first user exists.
     """
 
-    def __init__(
-        self, session: BlockingSession, scope: Scope, client_config: config.ClientConfig
-    ) -> None:
+    def __init__(self, session: Driver, scope: Scope, client_config: config.ClientConfig) -> None:
         super().__init__(session, scope)
         self._config = client_config
 

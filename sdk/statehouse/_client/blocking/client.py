@@ -32,6 +32,7 @@ from statehouse._client.blocking.activity import ActivityLog
 from statehouse._client.blocking.auth import Auth
 from statehouse._client.blocking.cluster import Cluster
 from statehouse._client.blocking.cursors import Cursors
+from statehouse._client.blocking.driver import Driver
 from statehouse._client.blocking.effects import Action, Effects, EffectStore, OnUnknown, attribution
 from statehouse._client.blocking.integrity import Integrity
 from statehouse._client.blocking.labels import Labels
@@ -207,12 +208,17 @@ class Statehouse:
                 "token is None, so this client would have the program's own rights. Reject a"
                 " request that has no token; to act as the program, omit the argument"
             )
-        self._session = open_session(BlockingSession, self._config)
+        self._session: Driver = open_session(BlockingSession, self._config)
         self._scope = Scope(self._config.namespace)
 
     @classmethod
     def _on_session(
-        cls, session: Any, settings: config.ClientConfig, scope: Scope, *, owns_session: bool
+        cls,
+        session: Driver,
+        settings: config.ClientConfig,
+        scope: Scope,
+        *,
+        owns_session: bool,
     ) -> Self:
         """Construct a client from resolved settings, on an existing session."""
         client = cls.__new__(cls)
@@ -1667,8 +1673,7 @@ class Statehouse:
         past: Past,
         fn: Callable[[Transaction, ReplayEvent], Any],
     ) -> None:
-        session: Any = BoundSession(self._session, past)
-        tx = Transaction(session, backtest.scope, None, None)
+        tx = Transaction(BoundSession(self._session, past), backtest.scope, None, None)
         tx.txn_id, tx._read_at = past.event.txn_id, past.at
         event = backtest.reruns[past.event.commit_ts].event
         result, error = None, None

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Self
 
+from statehouse._client.blocking.driver import Driver
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.subscription import SubscriptionReader
-from statehouse._client.session.drivers import BlockingSession
 from statehouse.models.events import ReplayEvent
 
 
@@ -22,7 +22,7 @@ class Subscription(SubscriptionReader):
     """
 
     def __init__(
-        self, session: BlockingSession, scope: Scope, name: str, agent_id: str, prefix: str
+        self, session: Driver, scope: Scope, name: str, agent_id: str, prefix: str
     ) -> None:
         super().__init__(scope.namespace, name, agent_id, prefix, scope.write_claims())
         self._session = session

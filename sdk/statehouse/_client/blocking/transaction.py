@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
 from statehouse._client.algorithms.search.embedder import Embedder
+from statehouse._client.blocking.driver import Runner
 from statehouse._client.calls.reads import typed_records
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search.search import Search
 from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.session.drivers import BlockingSession
 from statehouse._values.converter import Default, Value, from_json
 from statehouse.models.history import Head
 from statehouse.models.search import SearchHit, SearchMode
@@ -46,7 +46,7 @@ class Transaction(BaseTransaction):
 
     def __init__(
         self,
-        session: BlockingSession,
+        session: Runner,
         scope: Scope,
         timeout_ms: int | None,
         metadata: bytes | None,

@@ -13,6 +13,7 @@ from statehouse._client.calls.past_reads import EFFECTS, PastReads, names_of
 from statehouse._client.calls.past_search import PastSearch
 from statehouse._client.calls.search.search import Search
 from statehouse._client.session import diversion
+from statehouse._client.session.drivers import Arguments
 from statehouse._client.session.session import Session
 from statehouse.models.search import SearchHit
 
@@ -130,9 +131,10 @@ class BoundSession:
 
     def __init__(self, session: Any, past: Past) -> None:
         self._session = session
+        self.config = session.config
         self._past = past
 
-    def run(self, call: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    def run(self, call: Any, *arguments: *Arguments) -> Any:
         """Like the session's own `run`."""
         if diversion.current.get() is self._past and self._session.is_blocking:
             return self._session.run(call, *arguments)

@@ -3,15 +3,16 @@
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from statehouse_proto.v2 import state_pb2 as state
+if TYPE_CHECKING:  # Protobuf is slow to import, and the commands' help needs this module.
+    from statehouse_proto.v2 import state_pb2 as state
 
 
 class Diversion(Protocol):
     """What answers calls in place of the cluster. See `_client/calls/past.py`."""
 
-    event: state.Event
+    event: "state.Event"
 
     def refuse(self, problem: str) -> Exception:
         """Fail the run, and return the error to raise."""

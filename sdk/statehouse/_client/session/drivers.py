@@ -7,13 +7,11 @@ import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
-from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
+from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar, TypeVarTuple
 
-from statehouse._client.session.ids import OpIds
 from statehouse._client.session.session import Session
 from statehouse._client.session.watchdog import Renew, Watchdog
 from statehouse._client.session.watches import AsyncWatch, Watch, WatchStart
@@ -36,6 +34,7 @@ _log = logging.getLogger("statehouse")
 
 Batches = AsyncGenerator[Iterable[Any], None]
 AsyncCleanup = Callable[[], Coroutine[Any, Any, None]]
+Cleanup = Callable[[], object]
 
 SessionType = TypeVar("SessionType", bound="BlockingSession | AsyncSession")
 Result = TypeVar("Result")
@@ -51,10 +50,36 @@ def open_session(session_type: type[SessionType], config: ClientConfig) -> Sessi
     return session_type(config)
 
 
-class BlockingSession(Session):
-    """The session of the synchronous client."""
+class BlockingCaller:
+    """What a blocking client does in its caller's thread, wherever its calls run."""
 
     is_blocking = True
+
+    @staticmethod
+    def result_of(result: Result) -> Result:
+        """Return the result of a user's function unchanged."""
+        return result
+
+    outcome_of = result_of
+
+    @staticmethod
+    def is_caller_cancelled() -> bool:
+        """Return whether the caller is unwinding after Ctrl-C, `sys.exit` or `gevent.Timeout`."""
+        return not isinstance(sys.exception(), Exception | GeneratorExit | None)
+
+    @staticmethod
+    def pause(wait_s: float) -> None:
+        """Block the calling thread."""
+        time.sleep(wait_s)
+
+    @staticmethod
+    def keep_alive(renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
+        """Do nothing: this client's leases are always renewed by threads."""
+        return nullcontext()
+
+
+class BlockingSession(BlockingCaller, Session):
+    """The session of the synchronous client."""
 
     def __init__(self, config: ClientConfig) -> None:
         self._channels: Transport | BlockingLocalTransport
@@ -73,23 +98,6 @@ class BlockingSession(Session):
     def after_fork(self) -> None:
         super().after_fork()
         self._cleanups = {}  # Their threads belong to the parent.
-
-    @staticmethod
-    def result_of(result: Result) -> Result:
-        """Return the result of a user's function unchanged."""
-        return result
-
-    outcome_of = result_of
-
-    @staticmethod
-    def is_caller_cancelled() -> bool:
-        """Return whether the caller is unwinding after Ctrl-C, `sys.exit` or `gevent.Timeout`."""
-        return not isinstance(sys.exception(), Exception | GeneratorExit | None)
-
-    @staticmethod
-    def pause(wait_s: float) -> None:
-        """Block the calling thread."""
-        time.sleep(wait_s)
 
     def run(
         self,
@@ -156,7 +164,7 @@ class BlockingSession(Session):
         """Call `call(session, *arguments)` once, in a thread that `close` waits for."""
         self._start_cleanup(lambda: run_inline(call(self, *arguments)), ())
 
-    def detach(self, work: Callable[[], object], claims: tuple[HeldLease, ...] = ()) -> None:
+    def detach(self, work: Cleanup, claims: tuple[HeldLease, ...] = ()) -> None:
         """Run an interrupted caller's clean-up in a thread, and wait for it for about a second.
 
         `close` waits for it too, and so does the release of each of the `claims`.
@@ -164,9 +172,7 @@ class BlockingSession(Session):
         ended = self._start_cleanup(work, claims)
         ended.wait(cleanup.cancelled_wait_s(self._cleanups.copy().values()))
 
-    def _start_cleanup(
-        self, work: Callable[[], object], claims: tuple[HeldLease, ...]
-    ) -> signal_safety.Flag:
+    def _start_cleanup(self, work: Cleanup, claims: tuple[HeldLease, ...]) -> signal_safety.Flag:
         ended = signal_safety.Flag()
 
         def end() -> None:
@@ -192,10 +198,6 @@ class BlockingSession(Session):
             end()  # Nobody must wait for a thread that may not exist.
             raise
         return ended
-
-    def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
-        """Do nothing: this client's leases are always renewed by threads."""
-        return nullcontext()
 
     def close(self) -> None:
         """Finish pending clean-up, then close the channels. Other calls in flight fail."""
@@ -410,130 +412,6 @@ def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> Non
     """Make a call on an event loop, from any thread. Does nothing if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(call)
-
-
-class InlineSession:
-    """Lets an `AsyncStatehouse` use a `BlockingSession`, so that `run_inline` can drive its calls.
-
-    It supports reads, transactions, streams and leases.
-    """
-
-    is_blocking = False
-    """Its client awaits the application's functions."""
-
-    def __init__(self, session: BlockingSession) -> None:
-        self._session = session
-        self.config = session.config
-        self.result_of = AsyncSession.result_of
-        self.is_caller_cancelled = BlockingSession.is_caller_cancelled
-
-    def jitter(self) -> float:
-        """As `Session.jitter`."""
-        return self._session.jitter()
-
-    def repeat(
-        self,
-        wait_s: float,
-        call: Callable[[Session, *Arguments], Coroutine[Any, Any, float | None]],
-        *arguments: *Arguments,
-    ) -> Callable[[], object]:
-        """As `BlockingSession.repeat`."""
-        return self._session.repeat(wait_s, call, *arguments)
-
-    async def detach(self, work: AsyncCleanup, claims: tuple[HeldLease, ...] = ()) -> None:
-        """As `BlockingSession.detach`."""
-        self._session.detach(lambda: run_inline(work()), claims)
-
-    async def pause(self, seconds: float) -> None:
-        """Wait by blocking."""
-        await self._session.sleep(seconds)
-
-    @property
-    def op_ids(self) -> OpIds:
-        """As `Session.op_ids`."""
-        return self._session.op_ids
-
-    @property
-    def cluster_id(self) -> str:
-        """As `Session.cluster_id`."""
-        return self._session.cluster_id
-
-    async def run(
-        self,
-        call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
-        *arguments: *Arguments,
-    ) -> Result:
-        """Return the result of `call(session, *arguments)`, without suspending."""
-        return self._session.run(call, *arguments)
-
-    async def iterate(
-        self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
-    ) -> AsyncGenerator[Any, None]:
-        """Yield the items of the batches of `call(session, *arguments)`, without suspending."""
-        with closing(self._session.iterate(call, *arguments)) as items:
-            for item in items:
-                yield item
-
-
-class WorkerSession:
-    """Lets a `Statehouse` in a worker thread use an `AsyncSession`. Create it on the event loop.
-
-    The calls still run on that loop, so they use the same connections and nodes as its other calls.
-    It supports only reads and streams.
-    """
-
-    is_blocking = True
-
-    def __init__(self, session: AsyncSession) -> None:
-        self._session = session
-        self._loop = asyncio.get_running_loop()
-        self._closed: Future[None] = Future()
-        self.config = session.config
-        self.op_ids = session.op_ids
-
-    def run(
-        self,
-        call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
-        *arguments: *Arguments,
-    ) -> Result:
-        """Run `call(session, *arguments)` on the loop, and wait for its result."""
-
-        async def work() -> Result:
-            return await self._session.run(call, *arguments)
-
-        if self._closed.done():
-            raise asyncio.CancelledError
-        result = asyncio.run_coroutine_threadsafe(work(), self._loop)
-        # The loop may stop once this session is closed, so do not wait for the result alone.
-        awaited: list[Future[Any]] = [result, self._closed]
-        wait(awaited, return_when=FIRST_COMPLETED)
-        if self._closed.done():
-            result.cancel()
-            raise asyncio.CancelledError
-        return result.result()
-
-    def iterate(
-        self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
-    ) -> Generator[Any, None, None]:
-        """Yield the items of the batches that `call(session, *arguments)` yields on the loop."""
-        # If the caller stops early, the loop's finalizer closes `batches`.
-        batches = call(self._session, *arguments)
-
-        async def next_batch(_: Session) -> Iterable[Any] | None:
-            return await anext(batches, None)
-
-        while (items := self.run(next_batch)) is not None:
-            yield from items
-
-    def open_watch(self, items: Watch[Result], start: WatchStart | None) -> Watch[Result]:
-        """As `BlockingSession.open_watch`."""
-        if start is not None:
-            self.run(start.learn)
-        return items
-
-    def close(self) -> None:
-        """Make the call in flight and all later ones raise CancelledError."""
-        self._closed.set_result(None)
 
 
 async def _flatten(batches: Batches) -> AsyncGenerator[Any, None]:

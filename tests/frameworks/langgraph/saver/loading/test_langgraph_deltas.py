@@ -17,8 +17,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
-from statehouse._client.session.drivers import InlineSession
 from statehouse._client.session.session import Session
+from statehouse._toolkit.view_sessions import InlineSession
 from statehouse._values import codec
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
