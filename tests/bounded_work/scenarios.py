@@ -103,6 +103,7 @@ OTHER_READS = {
     "state.WaitForLease": AGENT | {"name": "free", "wait_ms": 1},
     "state.Replay of the reader": NAMESPACE | {"agent_id": "reader", "with_reads": True},
     "state.Replay of an empty namespace": {"namespace": "empty"},
+    "state.Replay by agent prefix": NAMESPACE | {"agent_prefix": "absent"},
     "state.Replay by run": NAMESPACE | {"run_id": "run", "prefix": "absent"},
     "state.Replay by cause": NAMESPACE | {"caused_by": EARLY},
     "state.Replay of listed commits": {"commits": list(range(1, 1025))},

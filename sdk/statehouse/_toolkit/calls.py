@@ -1,6 +1,6 @@
 """The calls and types of the client that only the tools use. `client.tooling` has public ones."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -20,6 +20,7 @@ from statehouse._client.calls import (
     merging,
     ownership,
     reads,
+    replay,
     selection,
 )
 from statehouse._client.calls.rerun_diffs import ATTRIBUTES_KEY as ATTRIBUTES_KEY
@@ -46,7 +47,7 @@ from statehouse._shared import markers
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse._values.codec import Encoded
 from statehouse.errors import ConflictError, RerunError
-from statehouse.models.events import ErasureChange
+from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.models.history import Head
 from statehouse.models.merge import Merge, Resolver
 from statehouse.models.retention import ErasureStatus
@@ -69,6 +70,17 @@ class Location(NamedTuple):
 def location_of(client: AsyncStatehouse) -> Location:
     """Return a client's location. The cluster is known once it has made a call."""
     return Location(session_of(client).cluster_id, client.namespace)
+
+
+def replay_generation(
+    client: AsyncStatehouse, agent_id: str, removed_at: int, end_ts: int | None, **options: Any
+) -> AsyncGenerator[ReplayEvent, None]:
+    """Like `client.replay`, for the agent that a commit removed. 0 means the one at `end_ts`."""
+    scope = scope_of(client)
+    fields = scope.read_fields(state.ReplayRequest.DESCRIPTOR.fields_by_name, {}) | options
+    span = scope.span(None, end_ts)
+    request = requests.replay(scope.namespace, agent_id, *span, removed_at=removed_at, **fields)
+    return session_of(client).iterate(replay.events, request)
 
 
 async def require_one_cluster(client: AsyncStatehouse) -> None:

@@ -188,8 +188,7 @@ class AttributeHistorySearch:
         self, agent_id: str, agent: bytes, latest: generations.AgentGeneration
     ) -> Iterator[AttributeHistory | Pause]:
         """Examines each generation alone: a reused name says nothing about the earlier agent."""
-        through = self._last
-        for generation in self._generations(agent, latest):
+        for generation, through in self._lineage.generations(agent, latest):
             segments = [LineageSegment(agent_id, agent, through, generation.removed_at)]
             start = generation.first_commit_ts
             if generation.parent_id is not None and start <= through:
@@ -198,14 +197,6 @@ class AttributeHistorySearch:
                 yield history
                 if history is not None:
                     return
-            through = min(through, generation.removed_at)
-
-    def _generations(
-        self, agent: bytes, latest: generations.AgentGeneration
-    ) -> list[generations.AgentGeneration]:
-        """Returns all generations of an agent, the newest first."""
-        ended = self._rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
-        return [latest, *[generations.decode_agent(row) for _, row in ended][::-1]]
 
     def _history(
         self, agent_id: str, agent: bytes, segments: list[LineageSegment]
@@ -245,7 +236,7 @@ class AttributeHistorySearch:
     ) -> list[LineageSegment]:
         """Returns where the versions of all generations of an agent are, the newest first."""
         segments, through = [], self._last
-        for generation in self._generations(agent, latest):
+        for generation, _ in self._lineage.generations(agent, latest):
             start = generation.first_commit_ts
             if generation.parent_id is not None and start <= through:
                 segments.append(LineageSegment(agent_id, agent, through, start - 1))

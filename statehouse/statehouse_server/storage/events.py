@@ -80,6 +80,8 @@ class Scope:
     """Other agents that had the same name: name, start (exclusive) and end commit_ts."""
     later_erasures: Collection[int] = ()
     """The commits in which ancestors erased values after the fork point."""
+    agent_prefix: str = ""
+    """Without `agents`: only those with this prefix."""
 
     def watermark(self, rows: Rows) -> int:
         """Returns the last event in scope that was trimmed or lost a value."""
@@ -121,6 +123,8 @@ class Scope:
                 for row in rows
                 if namespace in (None, row.namespace) and row.agent_id[:1] != system_records.PREFIX
             ]
+            if self.agent_prefix:
+                rows = [row for row in rows if row.agent_id.startswith(self.agent_prefix)]
         if self.prefix:
             # Forks, removals and erasures change keys that they do not name.
             rows = [
@@ -242,13 +246,17 @@ class Events:
     # -- Ranges of events
 
     def scope(
-        self, namespace: str | None, segments: Sequence[LineageSegment], prefix: str
+        self,
+        namespace: str | None,
+        segments: Sequence[LineageSegment],
+        prefix: str,
+        agent_prefix: str = "",
     ) -> Scope:
         """Returns the scope of an agent's segments; without any, of a namespace or everything."""
         if not segments:
             if self._lineage.erasures:
                 raise RequestError(Reason.OVERLOADED, "values are being erased; try again shortly")
-            return Scope(namespace, None, prefix)
+            return Scope(namespace, None, prefix, agent_prefix=agent_prefix)
         # An agent id has two segments if A was forked to B and removed, and B was forked to A.
         agents: dict[str, int] = {}
         since: dict[str, int] = {}

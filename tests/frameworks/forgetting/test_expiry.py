@@ -217,8 +217,8 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
         threads = await import_threads(client, file)
-        replays = Mock(wraps=erasures.all_events)
-        monkeypatch.setattr(erasures, "all_events", replays)
+        replays = Mock(wraps=erasures.replay_generations)
+        monkeypatch.setattr(erasures, "replay_generations", replays)
         items = await import_threads(client, file, ItemImporter)
         replayed = [call.args[1] for call in replays.call_args_list]
         assert sorted(replayed) == ["store/ada", "store/memories"]

@@ -14,6 +14,7 @@ from statehouse._client.calls import history
 from statehouse._client.session.methods import is_stale
 from statehouse._client.session.session import Session
 from statehouse._client.session.watches import WatchStart
+from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import decode, requests
 from statehouse.errors import WatchTimeoutError
 from statehouse.models.events import Progress, ReplayEvent
@@ -29,6 +30,7 @@ class _ReplayPosition:
         self._request = request
         self._remaining = request.limit or math.inf
         self._progress = progress
+        self._is_narrowed = bool(request.removed_at or request.agent_prefix)
         self._delivered_through = 0
         """Every event in scope up to this commit_ts was delivered."""
         self.head_at_start = 0
@@ -55,6 +57,8 @@ class _ReplayPosition:
         return request.start.commit_ts <= commit_ts
 
     def new_items(self, response: state.ReplayResponse) -> Iterable[Any] | None:
+        if self._is_narrowed and not response.is_narrowed:
+            raise too_old_to("replay a removed agent, or the agents with a prefix")
         events = [event for event in response.events if event.commit_ts > self._delivered_through]
         if events:
             self._delivered_through = events[-1].commit_ts

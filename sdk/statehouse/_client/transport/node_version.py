@@ -1,4 +1,4 @@
-"""Warns about a node that is older than this client.
+"""Warns about a node that is older than this client, or refuses it.
 
 Protobuf drops the fields that a node does not know. So an older node ignores a newer filter, for
 example, and returns too much without an error.
@@ -10,6 +10,7 @@ import threading
 from typing import Final
 
 from statehouse._shared.version import __version__
+from statehouse.errors import ProtocolError
 
 _log = logging.getLogger("statehouse")
 _lock: Final = threading.Lock()
@@ -31,6 +32,14 @@ def warn_if_older(name: str, version: str) -> None:
         name,
         version,
         __version__,
+    )
+
+
+def too_old_to(action: str) -> ProtocolError:
+    """Return the error for a response that does not confirm an option of its request."""
+    return ProtocolError(
+        f"this node is older than 0.17.0, and cannot {action}; upgrade all nodes before their"
+        " clients"
     )
 
 

@@ -7,16 +7,20 @@ An agent's id can be used again after the agent was removed. Each use is a *gene
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from statehouse.conversations.model import THREAD_DELETED
-from statehouse.errors import NotFoundError
-from statehouse.models.events import AttributesChange, RemovalChange, ReplayEvent
+from statehouse.models.events import AttributesChange, ErasureChange, RemovalChange, ReplayEvent
 from statehouse.models.state import StateResult
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
+
+
+async def last_removal(client: AsyncStatehouse, agent_id: str, at: int | None = None) -> int:
+    """Return the commit that last removed an agent of this id, or 0."""
+    return (await client.lineage(agent_id, at=at, forks=False)).removed_at
 
 
 async def replay_generations(
@@ -24,12 +28,19 @@ async def replay_generations(
 ) -> AsyncGenerator[ReplayEvent, None]:
     """Yield the events of all generations up to `end_ts`, the oldest generation first.
 
-    `options` are further arguments of `replay`.
+    Each is followed by the erasures between its removal and the next use of the id. A fork begins
+    with the events that it inherited. `options` are further arguments of `replay`.
     """
+    from statehouse._toolkit.calls import replay_generation  # It loads gRPC.
+
+    removals, at = [0], end_ts
+    while removed_at := await last_removal(client, agent_id, at):
+        removals.append(removed_at)
+        at = removed_at - 1
     # Two generations can have the same events, as when both are forks of one parent.
     yielded_commits: set[int] = set()
-    for generation_end in await _generation_ends(client, agent_id, end_ts=end_ts):
-        replay = client.replay(agent_id, end_ts=generation_end, **options)
+    for removed_at in reversed(removals):
+        replay = replay_generation(client, agent_id, removed_at, end_ts, **options)
         async with aclosing(replay) as events:
             async for event in events:
                 if event.commit_ts not in yielded_commits:
@@ -41,51 +52,30 @@ async def commits_by_generation(
     client: AsyncStatehouse, agent_id: str, end_ts: int | None = None
 ) -> list[list[ReplayEvent]]:
     """Return the commits of each generation of a thread, with their reads but without values."""
-    generations: list[list[ReplayEvent]] = []
-    current: list[ReplayEvent] = []
+    generations: list[list[ReplayEvent]] = [[]]
+    is_removed = False
     replay = replay_generations(client, agent_id, end_ts, with_reads=True, preview_bytes=0)
-    with suppress(NotFoundError):
-        async with aclosing(replay) as events:
-            async for event in events:
-                current.append(event)
-                if ends_generation(event):
-                    generations.append(current)
-                    current = []
-    if current:
-        generations.append(current)
-    return generations
+    async with aclosing(replay) as events:
+        async for event in events:
+            if is_removed and _has_change(event, ErasureChange):
+                continue  # It is no part of the next thread.
+            is_removed = _has_change(event, RemovalChange)
+            generations[-1].append(event)
+            if ends_generation(event):
+                generations.append([])
+    return [commits for commits in generations if commits]
 
 
 def ends_generation(event: ReplayEvent) -> bool:
     """Return whether a commit is the last of a thread, whose id may then be used again."""
-    for operation in event.operations:
-        if isinstance(operation.system_change, RemovalChange):
-            return True
-        # Deleting a thread does not remove an agent that has a claim or other keys. The last
-        # commit of such a deletion removes the thread's attributes instead.
-        changes_attributes = isinstance(operation.system_change, AttributesChange)
-        if changes_attributes and event.metadata.reason == THREAD_DELETED:
-            return True
-    return False
+    # Deleting a thread does not remove an agent that has a claim or other keys. The last commit
+    # of such a deletion removes the thread's attributes instead.
+    is_deletion = event.metadata.reason == THREAD_DELETED and _has_change(event, AttributesChange)
+    return is_deletion or _has_change(event, RemovalChange)
 
 
-async def _generation_ends(
-    client: AsyncStatehouse, agent_id: str, *, end_ts: int | None
-) -> list[int | None]:
-    """Return the `end_ts` with which `replay` shows each generation, the oldest first."""
-    ends = [end_ts]
-    lineage = await client.lineage(agent_id, at=end_ts, forks=False)
-    while lineage.removed_at:
-        last_commit_before_removal = lineage.removed_at - 1
-        next_generation_is_fork = bool(lineage.ancestry)
-        if next_generation_is_fork:
-            # A replay up to the removal itself would already show the fork that reused the id.
-            ends.append(last_commit_before_removal)
-        else:
-            ends.append(lineage.removed_at)
-        lineage = await client.lineage(agent_id, at=last_commit_before_removal, forks=False)
-    ends.reverse()
-    return ends
+def _has_change(event: ReplayEvent, kind: type) -> bool:
+    return any(isinstance(operation.system_change, kind) for operation in event.operations)
 
 
 async def readable_versions(

@@ -12,9 +12,10 @@ from functools import partial
 
 from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, TooLargeError
 from statehouse._toolkit.batching import batches
+from statehouse.conversations._threads.generations import last_removal, replay_generations
 from statehouse.errors import InvalidValueError
 from statehouse.integrations._base.clients import verifying
-from statehouse.integrations._base.importing.erasures import all_events, erasures_in, last_removal
+from statehouse.integrations._base.importing.erasures import erasures_in
 from statehouse.integrations.mcp_server.graph import (
     PREFIXES,
     GraphSnapshot,
@@ -140,7 +141,7 @@ class GraphImporter:
         removed_at = await last_removal(self._client, self._agent_id)
         if not self._read_through:
             # Removing the whole agent is how to start over, which only its erasures outlast.
-            async for event in all_events(self._client, self._agent_id, removed_at):
+            async for event in replay_generations(self._client, self._agent_id, preview_bytes=0):
                 self._has_erasure |= bool(erasures_in(event, PREFIXES))
         async for event in self._client.replay(self._agent_id, self._read_through or None):
             self._has_erasure |= bool(erasures_in(event, PREFIXES))

@@ -45,6 +45,9 @@ class EventScope:
     """Each event has only its first operations in scope. 0 for all."""
     commits: tuple[int, ...] = ()
     """If any, these commits in ascending order replace the scope. `caller` filters all of each."""
+    removed_at: int = 0
+    """Selects the generation of the agent that this commit removed."""
+    agent_prefix: str = ""
 
     @property
     def is_indexed(self) -> bool:
@@ -75,6 +78,8 @@ class EventScope:
             with_before=self.with_before,
             complete=self.complete,
             follows=self.follows,
+            removed_at=self.removed_at,
+            agent_prefix=self.agent_prefix,
             read_ahead=batch_size,
             operations_max=self.operations_max,
             truncate=self._truncate,

@@ -15,7 +15,7 @@ from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.watch import WatchHub
-from statehouse_server.rpc.wire.events import replay_response
+from statehouse_server.rpc.wire.events import as_narrowed, replay_response
 
 _PROGRESS_INTERVAL_S = 0.25
 """The minimum interval between progress reports while the scan finds nothing."""
@@ -34,6 +34,7 @@ class Replays:
         self, request: state_pb2.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         """Yield encoded ReplayResponses; the last one of a range names its end."""
+        is_narrowed = request.removed_at or request.agent_prefix
         scope, stale = _scope_of(request), is_stale(request.consistency)
         if (request.with_reads or request.commits) and caller.is_restricted:
             # Even if the caller may read everything now: that may change during a watch.
@@ -57,11 +58,15 @@ class Replays:
             if request.last:
                 async for first in self._start_of_last(scope, view, start, end, request.last):
                     if first is None:
-                        yield replay_response([], start - 1)
+                        progress = replay_response([], start - 1)
+                        yield as_narrowed(progress) if is_narrowed else progress
                     else:
                         start = first
             async for message in self._stream_range(scope, view, start, end, request.limit):
-                yield self._watchers.with_interval(message) if request.follow else message
+                if request.follow:
+                    yield self._watchers.with_interval(message)
+                else:
+                    yield as_narrowed(message) if is_narrowed else message
         if not request.follow:
             return
         through = max(start - 1, end)
@@ -190,4 +195,6 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         checks_notes=request.checks_notes,
         operations_max=request.operations_max,
         commits=tuple(sorted(set(request.commits))),
+        removed_at=request.removed_at,
+        agent_prefix=request.agent_prefix,
     )

@@ -39,6 +39,11 @@ def progress_response(served_at: int, members_checksum: int) -> bytes:
     return b"".join((b"\x10", varint(served_at), b"\x18", varint(members_checksum)))
 
 
+def as_narrowed(response: bytes) -> bytes:
+    """Set `is_narrowed` in an encoded statehouse.v2.ReplayResponse."""
+    return response + b"\x50\x01"
+
+
 def with_progress_interval(response: bytes, interval_s: float) -> bytes:
     """Add `progress_interval_ms` to an encoded statehouse.v2.ReplayResponse."""
     return b"".join((response, b"\x20", varint(round(interval_s * 1000))))

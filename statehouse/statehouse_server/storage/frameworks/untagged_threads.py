@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 from typing import Final
 
-from statehouse_server.core import codec, generations, system_records
+from statehouse_server.core import codec, system_records
 from statehouse_server.core.attributes import FRAMEWORK, HistoryQuery
 from statehouse_server.core.codec import Head
 from statehouse_server.core.frameworks.langgraph_layout import WRITES
@@ -28,6 +28,7 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import AttributeHistory
 from statehouse_server.storage.history_index import HistoryIndexes, Source, Term, has_value
+from statehouse_server.storage.mvcc.lineage import Generation, Lineage
 from statehouse_server.storage.table_rows import Rows
 
 _TASK_WRITE: Final[Term] = ("task write",)
@@ -52,7 +53,7 @@ def with_untagged_threads(
             agent_id = last_name(agent, len(namespace_key(query.namespace)))
             is_wanted = query.agent_id in ("", agent_id) and may_read(agent_id)
             if is_wanted and (yield from _is_untagged(rows, agent, query)):
-                is_removed = not _generations(rows, agent)[0].first_commit_ts
+                is_removed = not _generations(rows, agent)[0].row.first_commit_ts
                 values = ((FRAMEWORK, "langgraph"),)
                 untagged.append(AttributeHistory(agent_id, values, (), is_removed))
             yield None
@@ -89,26 +90,19 @@ def _is_untagged(rows: Rows, agent: bytes, query: HistoryQuery) -> Generator[Pau
     return False
 
 
-def _generations(rows: Rows, agent: bytes) -> list[generations.AgentGeneration]:
-    """Returns all generations of an agent, the newest first."""
-    row = rows.get(Table.AGENTS, agent)
-    if row is None:
-        return []
-    latest = generations.decode_agent(row)
-    ended = rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
-    return [latest, *[generations.decode_agent(row) for _, row in ended][::-1]]
+def _generations(rows: Rows, agent: bytes) -> list[Generation]:
+    return Lineage(rows, _LAST_COMMIT).generations(agent)
 
 
 def _spans_without_framework(rows: Rows, agent: bytes) -> list[range]:
     """Returns the commits of each generation that is no fork, and did not end with a framework."""
-    spans, through = [], _LAST_COMMIT
-    for generation in _generations(rows, agent):
+    spans = []
+    for generation, through in _generations(rows, agent):
         span = range(generation.removed_at + 1, through + 1)
         if span and generation.first_commit_ts and generation.parent_id is None:
             last_versions = islice(_attribute_names(rows, agent, span), _LAST_VERSIONS)
             if not any(FRAMEWORK in names for names in last_versions):
                 spans.append(span)
-        through = generation.removed_at
     return spans
 
 

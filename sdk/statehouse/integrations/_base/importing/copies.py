@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+from statehouse.conversations._threads.generations import last_removal, replay_generations
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.importing.commits import POSITION, begin_import
-from statehouse.integrations._base.importing.erasures import all_events, erasures_in, last_removal
+from statehouse.integrations._base.importing.erasures import erasures_in
 from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
 
 
@@ -74,12 +75,14 @@ class Copy:
             is_shared: Whether the framework writes this agent only together with another one.
         """
         copy = cls(client, actor, agent_id, since.served_at, await last_removal(client, agent_id))
-        async for event in all_events(client, agent_id, copy.removed_at):
+        async for event in replay_generations(client, agent_id, preview_bytes=0):
             is_import = event.metadata.reason == IMPORT_REASON
             if is_shared and event.metadata.erased and not event.metadata.reason:
                 # An import of 0.15.0 has no marker, so erasing one of its keys took its reason.
                 is_import = await _wrote_one_agent(client, event.commit_ts)
-            copy._note(event, prefixes, is_import=is_import)
+            # A fork inherits the imports of its parent, whose source is another one.
+            is_own = any(operation.agent_id == agent_id for operation in event.operations)
+            copy._note(event, prefixes, is_import=is_import and is_own)
         return copy
 
     def was_erased(self, began_at: float) -> bool:

@@ -5,12 +5,10 @@ trims, and for a while the names of the keys.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Final
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse.errors import AgentNotFoundError
+from statehouse.conversations._threads.generations import last_removal, replay_generations
 from statehouse.integrations._base.recorded_requests import erases_only_requests
 from statehouse.models.events import ErasureChange, ReplayEvent
 
@@ -61,57 +59,9 @@ class ErasedItems:
     async def _erasures_of(self, agent_id: str) -> list[ErasureChange]:
         if agent_id not in self._erasures:
             erasures = []
-            removed_at = await last_removal(self._client, agent_id)
-            async for event in all_events(self._client, agent_id, removed_at):
+            async for event in replay_generations(self._client, agent_id, preview_bytes=0):
                 erasures += erasures_in(event)
             if len(self._erasures) >= _CACHED_AGENTS_MAX:
                 self._erasures.clear()
             self._erasures[agent_id] = erasures
         return self._erasures[agent_id]
-
-
-async def all_events(
-    client: AsyncStatehouse, agent_id: str, removed_at: int
-) -> AsyncIterator[ReplayEvent]:
-    """Yield the events of every agent that has had an id, oldest first, without their values.
-
-    `removed_at` is the result of `last_removal`.
-    """
-    ends: list[int] = []
-    if removed_at:
-        limit = (await client.head()).commit_ts
-        while removed_at:
-            ends.insert(0, await _last_point_before_reuse(client, agent_id, removed_at, limit))
-            limit = removed_at - 1
-            removed_at = await last_removal(client, agent_id, at=limit)
-    last_commit_ts = 0
-    for end_ts in (*ends, None):
-        async for event in client.replay(agent_id, end_ts=end_ts, preview_bytes=0):
-            if event.commit_ts > last_commit_ts:
-                last_commit_ts = event.commit_ts
-                yield event
-
-
-async def _last_point_before_reuse(
-    client: AsyncStatehouse, agent_id: str, removed_at: int, limit: int
-) -> int:
-    """Bisect for the last `end_ts`, up to a limit, with which a replay shows a removed agent.
-
-    A replay that ends at the removal would miss a later erasure, as by `forget`.
-    """
-    low, high, point = removed_at, limit, limit  # Most ids are not reused.
-    while low < high:
-        oldest = client.replay(agent_id, end_ts=point, limit=1, preview_bytes=0)
-        if [event async for event in oldest if event.commit_ts <= removed_at]:
-            low = point
-        else:
-            high = point - 1
-        point = (low + high + 1) // 2
-    return low
-
-
-async def last_removal(client: AsyncStatehouse, agent_id: str, at: int | None = None) -> int:
-    """Return the commit that last removed an agent of this id, or 0."""
-    with suppress(AgentNotFoundError):
-        return (await client.lineage(agent_id, at=at, forks=False)).removed_at
-    return 0

@@ -1,7 +1,8 @@
 """Finds the threads that were erased in Statehouse, which an import must not bring back."""
 
 from statehouse import AsyncStatehouse
-from statehouse.integrations._base.importing.erasures import all_events, erasures_in
+from statehouse.conversations._threads.generations import replay_generations
+from statehouse.integrations._base.importing.erasures import erasures_in
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
@@ -10,13 +11,13 @@ from statehouse.integrations.langgraph._format.layout import (
 from statehouse.models.events import ReplayEvent
 
 
-async def last_erased_id(client: AsyncStatehouse, agent_id: str, removed_at: int) -> str | None:
+async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
     """Return the highest id of a checkpoint that any thread of this id had before an erasure.
 
     That is None if it was never erased, and "" if retention has removed those ids.
     """
     erased_id, highest_id = None, ""
-    async for event in all_events(client, agent_id, removed_at):
+    async for event in replay_generations(client, agent_id, preview_bytes=0):
         if erases_thread(event):
             erased_id = highest_id
         for operation in event.operations:

@@ -7,9 +7,9 @@ from typing import Any
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._shared.suggestions import Target
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
+from statehouse.conversations._threads.generations import last_removal
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.integrations._base.importing.commits import begin_import
-from statehouse.integrations._base.importing.erasures import last_removal
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
@@ -231,7 +231,7 @@ class ThreadImporter(Importer):
         if removed_at > self._record.checked_through:
             # The regular check would notice an application's deletion only after it was undone.
             await self._record.check_no_application()
-        return await last_erased_id(self._client, agent_id, removed_at)
+        return await last_erased_id(self._client, agent_id)
 
     def _was_erased(self, outline: Outline, erased_id: str | None) -> bool:
         """Return whether the source's thread may hold anything that was erased in Statehouse.
