@@ -2,11 +2,18 @@
 import { clientOf, type Statehouse } from "./client.js";
 import { invalidRequest } from "./errors.js";
 import { checkedLimit, PAGE_SIZE } from "./listing.js";
-import { CLIENT_NAMES, checkOptions, WRITE_CALL_NAMES } from "./option-names.js";
+import { checkOptions } from "./option-names.js";
 import { followTools } from "./parallel-tools.js";
 import { textOfId } from "./selection.js";
 import { type Bookmark, type ChatCommit, ChatStep, STEP_NAMES, type StepOptions } from "./step.js";
-import type { CallOptions, ClientOptions, Target, WriteCallOptions } from "./transport.js";
+import {
+  type CallOptions,
+  CLIENT_NAMES,
+  type ClientOptions,
+  type Target,
+  WRITE_CALL_NAMES,
+  type WriteCallOptions,
+} from "./transport.js";
 import { ChatTurn, type TurnOptions } from "./turn.js";
 
 /** The settings of a chat. Those of a client are allowed only with a target. */

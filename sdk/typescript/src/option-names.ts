@@ -5,34 +5,13 @@
  * an ignored `if_version` would overwrite.
  */
 import { invalidRequest } from "./errors.js";
-import type { ValueOptions, WriteOptions } from "./records.js";
 import { kindOf } from "./selection.js";
-import type { CallOptions, ClientOptions, WriteCallOptions } from "./transport.js";
 
 /** Every name of a type of options. The compiler reports one that is missing. */
 export type Names<Options> = Record<keyof Options, true>;
 
 /** The options of a method that has none. */
 export type NoOptions = Record<string, never>;
-
-export const CLIENT_NAMES: Names<ClientOptions> = {
-  namespace: true,
-  token: true,
-  timeoutMs: true,
-  fetch: true,
-};
-export const CALL_NAMES: Names<CallOptions> = { signal: true, timeoutMs: true };
-export const WRITE_CALL_NAMES: Names<WriteCallOptions> = { ...CALL_NAMES, idempotencyKey: true };
-export const WRITE_NAMES: Names<WriteOptions> = {
-  ...WRITE_CALL_NAMES,
-  actor: true,
-  reason: true,
-  runId: true,
-  toolCallId: true,
-  causedBy: true,
-  extra: true,
-};
-export const VALUE_NAMES: Names<ValueOptions> = { ttlSeconds: true };
 
 /** Throw an `InvalidRequestError` unless `options` is an object that has only these names. */
 export function checkOptions<Options>(
@@ -56,10 +35,4 @@ function adviceFor(unknown: string, known: string[]): string {
   const meant = known.find((name) => letters(name).startsWith(letters(unknown)));
   if (meant) return `the closest is \`${meant}\``;
   return known.length > 0 ? `it takes ${known.join(", ")}` : "it takes none";
-}
-
-/** Return the part of a method's options that is for the transport. */
-export function callOptionsOf(options: WriteCallOptions): WriteCallOptions {
-  const { signal, timeoutMs, idempotencyKey } = options;
-  return { signal, timeoutMs, idempotencyKey };
 }

@@ -1,6 +1,12 @@
 /** The options of the client's methods. */
-import { type Names, WRITE_NAMES } from "./option-names.js";
-import type { At, ReadOptions, Receipt, WriteOptions } from "./records.js";
+import type { Names } from "./option-names.js";
+import {
+  type At,
+  type ReadOptions,
+  type Receipt,
+  WRITE_NAMES,
+  type WriteOptions,
+} from "./records.js";
 import type { CallOptions } from "./transport.js";
 
 /** The options of `get` and `getState`. */

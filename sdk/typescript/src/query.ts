@@ -1,10 +1,10 @@
 /** Queries: the records of many agents, by their fields. */
 import { parse } from "./json.js";
 import { checkedLimit, Listing, PAGE_SIZE } from "./listing.js";
-import { CALL_NAMES, checkOptions, type Names } from "./option-names.js";
+import { checkOptions, type Names } from "./option-names.js";
 import { type Entry, pointOf, recordOf, type Value } from "./records.js";
 import { filterOf, idOf, selector } from "./selection.js";
-import type { CallOptions, Transport } from "./transport.js";
+import { CALL_NAMES, type CallOptions, type Transport } from "./transport.js";
 
 /** Which records of the agents are wanted. */
 export interface CountOptions extends CallOptions {

@@ -1,6 +1,12 @@
 /** Keys and values: the public types, and their conversion to and from the gateway's. */
 import { fromBase64, type Json, type Path, parse, reject, stringify, toBase64 } from "./json.js";
-import type { CallOptions, Schemas, WriteCallOptions } from "./transport.js";
+import type { Names } from "./option-names.js";
+import {
+  type CallOptions,
+  type Schemas,
+  WRITE_CALL_NAMES,
+  type WriteCallOptions,
+} from "./transport.js";
 
 /** A stored value: JSON, or bytes as the entire value. */
 export type Value = Json | Uint8Array;
@@ -83,6 +89,17 @@ export interface ValueOptions {
   /** Delete the value this long after the commit. */
   ttlSeconds?: number | undefined;
 }
+
+export const WRITE_NAMES: Names<WriteOptions> = {
+  ...WRITE_CALL_NAMES,
+  actor: true,
+  reason: true,
+  runId: true,
+  toolCallId: true,
+  causedBy: true,
+  extra: true,
+};
+export const VALUE_NAMES: Names<ValueOptions> = { ttlSeconds: true };
 
 /** Commits are timed in microseconds, so a `Date` stands for the whole of its millisecond. */
 export function pointOf(at: At | undefined, microsecond: "first" | "last" = "last") {

@@ -11,9 +11,9 @@ import {
 import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
-import { CLIENT_NAMES, checkOptions, type NoOptions } from "../option-names.js";
+import { checkOptions, type NoOptions } from "../option-names.js";
 import { filterOf, idOf, selector } from "../selection.js";
-import type { ClientOptions, Schemas, Target } from "../transport.js";
+import { CLIENT_NAMES, type ClientOptions, type Schemas, type Target } from "../transport.js";
 import { WriteKey } from "../write-key.js";
 import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
 import { StoreIndex, type StoreIndexConfig } from "./store-index.js";
