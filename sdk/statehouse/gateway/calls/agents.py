@@ -5,11 +5,11 @@ from typing import Annotated, TypedDict, cast
 
 import msgspec
 
-from statehouse import AlreadyCommittedError, PermissionDeniedError
+from statehouse import AlreadyCommittedError, PermissionDeniedError, models
 from statehouse.errors import TrimmedError
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, Write, point
-from statehouse.gateway.shapes import StoredValue
+from statehouse.gateway.shapes import StoredValue, like
 from statehouse.models import ErasureStatus, ForkPoint, FoundAgent
 from statehouse.models.events import ForkChange
 from statehouse.models.merge import StrategyName
@@ -114,18 +114,12 @@ class MergeConflict(_ConflictSides):
     key: str
 
 
-class Merge(TypedDict):
+@like(models.Merge)
+class Merge:
     """What a merge wrote. `commit_ts` is null for a dry run, or if there was nothing to merge."""
 
-    source: str
-    target: str
-    base_agent_id: str
-    base_ts: int
-    source_ts: int
-    target_ts: int
     written: list[MergedKey]
     conflicts: list[MergeConflict]
-    commit_ts: int | None
 
 
 async def merge(caller: Caller, request: MergeRequest) -> Merge:
