@@ -3,7 +3,6 @@
 from datetime import timedelta
 
 import pytest
-from statehouse._client.calls import ttl_changes
 
 from statehouse import InvalidRequestError, Statehouse
 from tests.helpers.commits import assert_nothing_written
@@ -111,11 +110,11 @@ def test_a_fork_inherits_ttls_and_an_undo_in_it_revives_no_expired_value(client,
     assert client.tooling.get_ttls(fork, ["session"]) == {"session": HOUR}
 
 
-@pytest.mark.parametrize("commits_replayed", [1000, 1])
-def test_a_rollback_restores_the_ttl_of_an_equal_value(
-    client, agent_id, monkeypatch, commits_replayed
-):
-    monkeypatch.setattr(ttl_changes, "_REPLAYED_COMMITS_MAX", commits_replayed)
+@pytest.mark.parametrize("other_keys", [0, 200], ids=["scanned", "by commits"])
+def test_a_rollback_restores_the_ttl_of_an_equal_value(client, agent_id, other_keys):
+    with client.begin_transaction() as tx:
+        for number in range(other_keys):
+            tx.write(agent_id, f"other/{number}", 0)
     before = {"lost": HOUR, "longer": HOUR, "gained": None, "same": HOUR, "never": None}
     after = {"lost": None, "longer": 2 * HOUR, "gained": HOUR, "same": HOUR, "never": None}
     good = max(client.put(agent_id, key, "equal", ttl=ttl) for key, ttl in before.items())
@@ -126,6 +125,19 @@ def test_a_rollback_restores_the_ttl_of_an_equal_value(
     client.rollback(agent_id, good)
     assert client.tooling.get_ttls(agent_id, before) == {"lost": HOUR, "longer": HOUR, "same": HOUR}
     assert client.rollback(agent_id, good) is None
+
+
+def test_a_ttl_counts_beside_another_order_of_fields_and_in_a_fork(client, agent_id):
+    fork = f"{agent_id}-fork"
+    for key in ("inherited", "lost", "reordered"):
+        client.put(agent_id, key, {"a": 1, "b": 2}, ttl=HOUR)
+    client.fork(agent_id, fork)
+    good = client.put(fork, "other", 0)
+    client.put(fork, "inherited", {"a": 1, "b": 2}, ttl=HOUR)
+    client.put(fork, "lost", {"b": 2, "a": 1})
+    client.put(fork, "reordered", {"b": 2, "a": 1}, ttl=HOUR)
+    assert client.tooling.plan_rollback(fork, good).keys == ["lost"]
+    assert client.diff(fork, good).keys == ()
 
 
 def test_a_rollback_deletes_an_equal_value_that_should_have_expired(client, agent_id):

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from statehouse_proto.v2 import state_pb2 as state
+from statehouse_proto.v2.history_pb2 import BlameRequest
 
 from statehouse._client.aio.client import AsyncStatehouse
 from statehouse._client.aio.transaction import AsyncTransaction
@@ -16,6 +17,7 @@ from statehouse._client.calls import (
     erasure,
     erasure_progress,
     forks,
+    history,
     labels,
     merging,
     ownership,
@@ -48,7 +50,7 @@ from statehouse._toolkit.views import scope_of, session_of
 from statehouse._values.codec import Encoded
 from statehouse.errors import ConflictError, RerunError
 from statehouse.models.events import ErasureChange, ReplayEvent
-from statehouse.models.history import Head
+from statehouse.models.history import FieldBlame, Head
 from statehouse.models.merge import Merge, Resolver
 from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import SearchHit
@@ -80,7 +82,22 @@ def replay_generation(
     fields = scope.read_fields(state.ReplayRequest.DESCRIPTOR.fields_by_name, {}) | options
     span = scope.span(None, end_ts)
     request = requests.replay(scope.namespace, agent_id, *span, removed_at=removed_at, **fields)
-    return session_of(client).iterate(replay.events, request)
+    events: AsyncGenerator[ReplayEvent, None] = session_of(client).iterate(replay.events, request)
+    return events
+
+
+async def blame_fields(
+    client: AsyncStatehouse, agent_id: str, key: str, at: int, *, versions_max: int, bytes_max: int
+) -> dict[str, tuple[FieldBlame, bool]]:
+    """Return the commit that set each field of a key, and whether that is certain.
+
+    It is not if the search ends at a bound, or at a version that is erased, trimmed or large.
+    """
+    fields = {"key": key, "fields": True, "versions_max": versions_max, "bytes_max": bytes_max}
+    request = scope_of(client).request(BlameRequest, {}, agent_id=agent_id, at=at, **fields)
+    session = session_of(client)
+    origins: dict[str, tuple[FieldBlame, bool]] = await session.run(history.blame_fields, request)
+    return origins
 
 
 async def require_one_cluster(client: AsyncStatehouse) -> None:

@@ -13,7 +13,7 @@ and every key whose version in one of the states was trimmed. Comparing those ke
 same result, or the same error, as the scan.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -22,6 +22,7 @@ from statehouse_server.core.apply.retention.watermarks import watermark_of
 from statehouse_server.core.codec import attachment_of
 from statehouse_server.core.keys import escaped
 from statehouse_server.core.large_values import is_same_value
+from statehouse_server.core.model import Record
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import DiffRow
 from statehouse_server.storage.events import Events
@@ -38,6 +39,8 @@ WRITTEN_KEYS_MAX: Final = 16_384
 _CHANGING_OTHER_KEYS: Final = (system_records.REMOVED, system_records.ERASED)
 
 _LiveKeys = Iterator[tuple[str, VersionRef] | Pause]
+CompareTtls = Callable[[Record, Record], Generator[Pause, None, bool]]
+"""Returns whether a key's records in the two states have different TTLs."""
 
 
 class State(NamedTuple):
@@ -66,7 +69,9 @@ class Diff:
         self._namespace = namespace
         self._prefix = prefix
 
-    def between(self, a: State, b: State, with_attachments: bool) -> Iterator[DiffRow | Pause]:
+    def between(
+        self, a: State, b: State, with_attachments: bool, compare_ttls: CompareTtls | None
+    ) -> Iterator[DiffRow | Pause]:
         """Yields the keys that differ, in order."""
         written = yield from self._written_between(a, b)
         if written is None:
@@ -74,7 +79,7 @@ class Diff:
         else:
             left = self._records.live_among(self._segments(a), written)
             right = self._records.live_among(self._segments(b), written)
-        yield from self._compare(left, right, with_attachments)
+        yield from self._compare(left, right, with_attachments, compare_ttls)
 
     def _segments(self, state: State) -> list[LineageSegment]:
         return self._lineage.segments(self._namespace, *state, escaped(self._prefix))
@@ -115,7 +120,11 @@ class Diff:
         return watermark_of(self._rows, segment.agent).state if self._lineage.trims else 0
 
     def _compare(
-        self, left_keys: _LiveKeys, right_keys: _LiveKeys, with_attachments: bool
+        self,
+        left_keys: _LiveKeys,
+        right_keys: _LiveKeys,
+        with_attachments: bool,
+        compare_ttls: CompareTtls | None,
     ) -> Iterator[DiffRow | Pause]:
         """Yields the keys that differ; values from the same commit are not read."""
         yield_point = YieldPoint()
@@ -130,14 +139,18 @@ class Diff:
                 continue
             left = None if ref_a is None else self._records.record(key, ref_a)
             right = None if ref_b is None else self._records.record(key, ref_b)
+            ttl_differs = False
+            if compare_ttls is not None and left is not None and right is not None:
+                ttl_differs = yield from compare_ttls(left, right)
             if (
                 left is None
                 or right is None
+                or ttl_differs
                 or not is_same_value(left.kind, left.value, right.kind, right.value)
                 or (with_attachments and attachment_of(left.value) != attachment_of(right.value))
             ):
                 yield_point.reset()
-                yield DiffRow(key, left, right)
+                yield DiffRow(key, left, right, ttl_differs)
             elif yield_point.due(len(left.value) + len(right.value)):
                 yield None
 

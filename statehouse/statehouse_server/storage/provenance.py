@@ -56,6 +56,8 @@ class FieldOrigins(Generic[Version]):
         self._unresolved = dict(self._fields)
         self._oldest = version
         self._set_by: dict[str, Version] = {}
+        self.uncertain: frozenset[str] = frozenset()
+        """The fields that an older version than the one in `result` may have set."""
 
     @property
     def complete(self) -> bool:
@@ -77,6 +79,10 @@ class FieldOrigins(Generic[Version]):
                     self._set_by[name] = self._oldest
                     del self._unresolved[name]
         self._oldest = version
+
+    def give_up(self) -> None:
+        """Notes that there are older versions, which will not be compared."""
+        self.uncertain = frozenset(self._unresolved)
 
     def result(self) -> list[tuple[str, Version]]:
         """Returns each field, in order, with its version: the oldest given if none changed it."""

@@ -17,6 +17,7 @@ from statehouse._client.session.resumption import StreamPosition
 from statehouse._client.session.session import Session
 from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import FailedAttempt
+from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import decode, requests
 from statehouse._values.times import unix_time_in
 from statehouse.config import DEFAULT_NAMESPACE
@@ -27,9 +28,9 @@ from statehouse.errors import (
     UnverifiableError,
 )
 from statehouse.models.activity import RecentAgents, RecentRuns
-from statehouse.models.diff import Diff
+from statehouse.models.diff import Diff, KeyChange
 from statehouse.models.explanation import Explanation
-from statehouse.models.history import Head, KeyVersion, Verification
+from statehouse.models.history import FieldBlame, Head, KeyVersion, Verification
 
 Page = TypeVar("Page", RecentAgents, RecentRuns)
 
@@ -149,6 +150,36 @@ def versions(
 async def diff(session: Session, request: wire.DiffRequest) -> Diff:
     """Fetch the differences between two points or two agents."""
     return decode.diff_of(request, await session.collect(request))
+
+
+async def diff_with_ttls(
+    session: Session, request: wire.DiffRequest
+) -> tuple[Diff, list[KeyChange]]:
+    """Fetch a diff, and the keys that it leaves out because only their TTL differs."""
+    request.with_ttls = True
+    responses = await session.collect(request)
+    if not responses[-1].with_ttls:
+        raise too_old_to("compare TTLs for a merge or a rollback")
+    diff = decode.diff_of(request, responses)
+    listed = {change.key for change in diff.keys}
+    retimed = [
+        decode.key_change_of(key, response)
+        for response in responses
+        for key in response.keys
+        if key.ttl_differs and key.key not in listed
+    ]
+    return diff, retimed
+
+
+async def blame_fields(
+    session: Session, request: wire.BlameRequest
+) -> dict[str, tuple[FieldBlame, bool]]:
+    """Fetch the origin of each field of one key, and whether it is certain."""
+    responses = await session.collect(request)
+    if not responses[-1].is_narrowed:
+        raise too_old_to("blame a single key")
+    rows = [row for response in responses for key in response.keys for row in key.fields]
+    return {row.field: (decode.from_wire(row), not row.is_uncertain) for row in rows}
 
 
 async def explain(session: Session, request: wire.ExplainRequest) -> Explanation:

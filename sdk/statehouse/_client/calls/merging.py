@@ -25,7 +25,6 @@ from statehouse._client.calls import history, ownership, partial_names, reads
 from statehouse._client.calls.transactions.idempotency import StepKey, check_unused, step_key
 from statehouse._client.calls.transactions.sending import committed
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.calls.ttl_changes import changes_of_ttl
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
@@ -123,7 +122,7 @@ class _MergeState:
         earlier_merges = await self._earlier_merges(target)
         groups = ranges_by_base(self._keys, fork, source, earlier_merges.values())
         base = max(groups, key=lambda state: state.commit_ts)
-        read_changes = partial(self._all_changes, groups, source, target, fork.forked_at)
+        read_changes = partial(self._all_changes, groups, source, target)
         keys = await self._without_expired(read_changes, source)
         names = [change.key for change in keys]
         if not request.partial_names:
@@ -252,21 +251,22 @@ class _MergeState:
     # -- Changes
 
     async def _all_changes(
-        self, groups: dict[State, list[KeyRange]], source: State, target: State, forked_at: int
+        self, groups: dict[State, list[KeyRange]], source: State, target: State
     ) -> list[KeyValues]:
         """Return the values of each key that the source changed since its base, in order."""
         changes: list[KeyValues] = []
         self._source_attachments = {}
         for base, ranges in groups.items():
-            changes += await self._changes(base, ranges, source, target, forked_at)
+            changes += await self._changes(base, ranges, source, target)
         return sorted(changes, key=lambda change: change.key)
 
     async def _changes(
-        self, base: State, ranges: list[KeyRange], source: State, target: State, forked_at: int
+        self, base: State, ranges: list[KeyRange], source: State, target: State
     ) -> list[KeyValues]:
         """Return the values of each key in the ranges that the source changed."""
-        theirs, ours = await self._diff(base, source), await self._diff(base, target)
-        retimed = await self._changes_of_ttl(theirs, target, forked_at)
+        theirs, retimed = await history.diff_with_ttls(self._session, self._compare(base, source))
+        ours = await history.diff(self._session, self._compare(base, target))
+        retimed = await self._with_same_ttl(retimed, base, target)
         theirs = replace(theirs, keys=(*theirs.keys, *retimed))
         new_records = (change.after for change in theirs.keys)
         self._source_attachments |= {
@@ -283,13 +283,13 @@ class _MergeState:
         erased_keys = await self._erased_keys(base, added_keys)
         return [change._replace(is_erased=change.key in erased_keys) for change in changes]
 
-    async def _changes_of_ttl(self, theirs: Diff, target: State, forked_at: int) -> list[KeyChange]:
-        """Return the source's changes of a TTL alone, unless the target has changed that TTL."""
+    async def _with_same_ttl(
+        self, changes: list[KeyChange], base: State, target: State
+    ) -> list[KeyChange]:
+        """Return the changes of those keys whose TTL the target has not changed."""
         session, namespace = self._session, self._request.namespace
-        since = max(theirs.a, forked_at)
-        changes = await changes_of_ttl(session, theirs, self._request.prefix, since=since)
         keys = [change.key for change in changes]
-        in_base = (await reads.lifetimes(session, namespace, theirs.agent_id, theirs.a, keys)).ttls
+        in_base = (await reads.lifetimes(session, namespace, *base, keys)).ttls
         in_target = (await reads.lifetimes(session, namespace, *target, keys)).ttls
         return [item for item in changes if in_base.get(item.key) == in_target.get(item.key)]
 
@@ -329,8 +329,8 @@ class _MergeState:
             preview_bytes=0,
         )
 
-    async def _diff(self, base: State, side: State) -> Diff:
-        request = requests.build(
+    def _compare(self, base: State, side: State) -> wire.DiffRequest:
+        return requests.build(
             wire.DiffRequest,
             namespace=self._request.namespace,
             agent_id=base.agent_id,
@@ -340,7 +340,6 @@ class _MergeState:
             prefix=self._request.prefix,
             with_attachments=True,
         )
-        return await history.diff(self._session, request)
 
     # -- Commits
 

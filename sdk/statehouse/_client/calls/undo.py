@@ -11,7 +11,6 @@ from statehouse import errors
 from statehouse._client.calls import history, ownership, partial_names, reads, replay
 from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._client.calls.ttl_changes import changes_of_ttl
 from statehouse._client.session.session import Session
 from statehouse._client.wire import attributes as wire_attributes
 from statehouse._client.wire import requests
@@ -122,9 +121,8 @@ async def plan_rollback(
         prefix=prefix,
         with_attachments=True,
     )
-    diff = await history.diff(session, request)
-    differing = [*diff.keys, *await changes_of_ttl(session, diff, prefix, since=diff.a)]
-    differing.sort(key=lambda change: change.key)
+    diff, retimed = await history.diff_with_ttls(session, request)
+    differing = sorted([*diff.keys, *retimed], key=lambda change: change.key)
     had_value = [change.key for change in differing if change.before is not None]
     expired = (await reads.lifetimes(session, namespace, agent_id, diff.a, had_value)).expired
     changes = tuple(

@@ -357,13 +357,7 @@ def explanation_of(
 
 def diff_of(request: history_pb2.DiffRequest, responses: list[history_pb2.DiffResponse]) -> Diff:
     """Assemble a diff from its messages, omitting keys that differ only in field order."""
-    changes = [
-        KeyChange(
-            key.key, _result_if_exists(key.a, response.a), _result_if_exists(key.b, response.b)
-        )
-        for response in responses
-        for key in response.keys
-    ]
+    changes = [key_change_of(key, response) for response in responses for key in response.keys]
     return Diff(
         namespace=request.namespace,
         agent_id=request.agent_id,
@@ -372,6 +366,12 @@ def diff_of(request: history_pb2.DiffRequest, responses: list[history_pb2.DiffRe
         b=responses[0].b if responses else 0,
         keys=tuple([change for change in changes if _differs(change, request.with_attachments)]),
     )
+
+
+def key_change_of(key: history_pb2.KeyDiff, response: history_pb2.DiffResponse) -> KeyChange:
+    """Decode one key of a diff."""
+    before, after = _result_if_exists(key.a, response.a), _result_if_exists(key.b, response.b)
+    return KeyChange(key.key, before, after)
 
 
 def _differs(change: KeyChange, with_attachments: bool) -> bool:

@@ -94,19 +94,35 @@ class Lifetimes:
 
     def of(self, record: Record, now_us: int) -> Generator[Pause, None, Lifetime]:
         """The lifetime of a value: in this agent if it has the TTL, or else in its writer."""
-        if not self._actions(record.commit_ts):
+        ttl_us, written = yield from self._written_ttl(record)
+        if written is None:
             return Lifetime()
+        return Lifetime(ttl_us, (yield from self._has_expired(written, ttl_us, now_us)))
+
+    def differs_from(
+        self, other: "Lifetimes", theirs: Record, ours: Record
+    ) -> Generator[Pause, None, bool]:
+        """Whether a value of another state was written with another TTL than one of this state."""
+        their_ttl_us, _ = yield from other._written_ttl(theirs)
+        our_ttl_us, _ = yield from self._written_ttl(ours)
+        yield  # Each side may have read a large event.
+        return their_ttl_us != our_ttl_us
+
+    def _written_ttl(self, record: Record) -> Generator[Pause, None, tuple[int, VersionRow | None]]:
+        """A value's TTL and the version that gave it, or 0 and None."""
+        if not self._actions(record.commit_ts):
+            return 0, None
         names = self._namespace, self._agent_id, record.key
         generation_at = self._view.commit_ts if self._at is None else self._at
         for row in self._view.versions(*names, 1, record.commit_ts, True, generation_at):
             if row is not None:
                 if ttl_us := self._action(row.agent_id, row.record).ttl_us:
-                    return Lifetime(ttl_us, (yield from self._has_expired(row, ttl_us, now_us)))
+                    return ttl_us, row
                 # A fork's attach to an inherited value has no TTL of its own.
                 if not row.attached:
                     break
             yield
-        return Lifetime()
+        return 0, None
 
     def _has_expired(
         self, written: VersionRow, ttl_us: int, now_us: int

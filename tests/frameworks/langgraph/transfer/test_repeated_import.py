@@ -843,6 +843,18 @@ def test_a_thread_that_is_erased_while_it_is_copied_stays_erased(
 
 
 @on_sqlite
+def test_an_erased_thread_stays_erased_after_a_fork_has_used_its_id(source, statehouse):
+    source.say("ada", "card of ada")
+    source.say("template", "welcome")
+    source.import_()
+    statehouse.erase("ada", everything=True, remove=True, timeout=0)
+    statehouse.fork("template", "ada")
+    statehouse.remove_agent("ada")
+    assert "1 threads left out as erased" in source.import_()
+    assert statehouse.list_keys("ada") == []
+
+
+@on_sqlite
 def test_a_thread_that_is_continued_just_before_its_deletion_stays(source, ours, monkeypatch):
     source.say("ada", "hello")
     source.import_()

@@ -93,6 +93,9 @@ def test_a_precondition_on_a_cursor_requires_nothing_more():
     [
         ({"agent_id": "a"}, "read ns/a"),
         ({}, "read ns/*"),
+        ({"agent_prefix": "claim/"}, "read ns/claim/*"),
+        ({"agent_prefix": "claim/", "agent_id": "a"}, "read ns/a"),
+        ({"agent_prefix": "claim/", "with_proof": True}, "read everything"),
         # A proof names the keys of every agent in the transaction.
         ({"agent_id": "a", "with_proof": True}, "read everything"),
         ({"agent_id": "a", "proof_only": True}, "read everything"),

@@ -4,7 +4,7 @@ from datetime import timedelta
 from itertools import product
 
 import pytest
-from statehouse._client.calls import merging, reads, ttl_changes
+from statehouse._client.calls import merging, reads
 from statehouse._client.wire import requests
 from statehouse.errors import MergeConflictError, UnrelatedAgentsError
 from statehouse.models.events import LabelChange
@@ -72,9 +72,7 @@ def test_merged_values_keep_their_ttl(merge_on):
     merge_on(scenario)
 
 
-@pytest.mark.parametrize("replayed_commits", [1, 1000])
-def test_a_change_of_only_the_ttl_is_merged(merge_on, monkeypatch, replayed_commits):
-    monkeypatch.setattr(ttl_changes, "_REPLAYED_COMMITS_MAX", replayed_commits)
+def test_a_change_of_only_the_ttl_is_merged(merge_on):
     keys = ["kept", "limited", "retimed", "rewritten", "untouched"]
 
     async def minutes(client):
