@@ -8,10 +8,18 @@ from statehouse._client.session.session import Session
 from statehouse._toolkit.calls import blame_fields, replay_generation
 from statehouse.conversations._threads.generations import commits_by_generation, replay_generations
 from statehouse.errors import ProtocolError
+from statehouse.models import Grant
 
-from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError
+from tests.helpers.secure_cluster import SecureCluster
 
 NEW_FIELDS = {"removed_at", "agent_prefix", "with_ttls", "key", "versions_max", "bytes_max"}
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client() as client:
+        yield client
 
 
 @pytest.fixture
@@ -97,6 +105,23 @@ def test_blame_names_nobody_after_a_version_that_it_cannot_compare(client, agent
     assert origins() == {"a": (2, False), "b": (3, True)}
 
 
+def test_effects_in_doubt_are_listed_with_permission_for_their_prefix(tmp_path):
+    def time_out():
+        raise TimeoutError
+
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        cluster.create_user("clerk", Grant.on("default/claim/*", "read"))
+        for name in ("claim/1", "claims-secret"):
+            with pytest.raises(TimeoutError):
+                admin.effect(name, "run", "pay", time_out, arguments=5, on_unknown="retry")
+        with cluster.client("clerk") as clerk:
+            (effect,) = clerk.effects.list_unknown(prefix="claim/")
+            assert effect.agent_id == "claim/1"
+            # A list of only some would look like all.
+            with pytest.raises(PermissionDeniedError, match=r"read default/claim\*"):
+                clerk.effects.list_unknown(prefix="claim")
+
+
 def test_a_node_that_ignores_an_option_is_refused(client, run, agent_id, origins, monkeypatch):
     first = client.put(agent_id, "k", {"a": 1})
     client.remove_agent(agent_id)
@@ -106,7 +131,7 @@ def test_a_node_that_ignores_an_option_is_refused(client, run, agent_id, origins
 
     def as_an_old_node(session, method, route, request, *arguments, **options):
         request = copy(request)
-        for name in request.DESCRIPTOR.fields_by_name.keys() & NEW_FIELDS:
+        for name in NEW_FIELDS.intersection(request.DESCRIPTOR.fields_by_name):
             request.ClearField(name)
         return stream(session, method, route, request, *arguments, **options)
 

@@ -104,7 +104,8 @@ class AsyncEffects(AsyncGroup):
             agent_id: The agent that stores the records. Without it, all agents, also removed ones;
                 that needs permission to read the namespace, and omits what a fork only inherits.
             run_id: Only effects of this run.
-            prefix: Instead of `agent_id`: only the agents whose ids begin with this.
+            prefix: Instead of `agent_id`: only the agents whose ids begin with this. That needs
+                permission to read all of them.
 
         Returns:
             The effects by agent and record key, to be passed to `effects.resolve`.
@@ -123,10 +124,11 @@ class AsyncEffects(AsyncGroup):
         states = await self._last_states(agent_id, prefix, run_id)
         if agent_id is not None and not states:
             await self._refuse_prefix(agent_id)
-        held = await AsyncLeases(self._session, self._scope.with_options(stale=False)).list(
-            agent_id
-        )
         begun = {record for record, state in states.items() if state == BEGUN}
+        leases = AsyncLeases(self._session, self._scope.with_options(stale=False))
+        held = [
+            lease for owner in {owner for owner, _ in begun} for lease in await leases.list(owner)
+        ]
         effects = []
         for owner, key in sorted(begun - {(lease.agent_id, lease.name) for lease in held}):
             store = EffectStore(self._session, self._scope, owner)
@@ -144,13 +146,13 @@ class AsyncEffects(AsyncGroup):
         """
         prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
         namespace = self._scope.namespace
-        request = requests.replay(namespace, agent_id or "", prefix=prefix, preview_bytes=0)
+        fields: dict[str, Any] = {"prefix": prefix, "agent_prefix": agent_prefix}
+        request = requests.replay(namespace, agent_id or "", preview_bytes=0, **fields)
         states = {}
         async for event in self._session.iterate(replay.events, request):
             for operation in event.operations:
                 owner = agent_id or operation.agent_id
-                is_record = operation.system_change is None and Effect.is_record_key(operation.key)
-                if is_record and owner.startswith(agent_prefix):
+                if operation.system_change is None and Effect.is_record_key(operation.key):
                     states[owner, operation.key] = event.metadata.extra.get(STATE_METADATA, BEGUN)
         return states
 

@@ -14,6 +14,7 @@ from statehouse._client.calls.rerun_diffs import Comparison
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
+from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import commits, decode, requests
 from statehouse._values import codec
 from statehouse.errors import (
@@ -21,7 +22,6 @@ from statehouse.errors import (
     InvalidRequestError,
     NotAnIntegerError,
     PermissionDeniedError,
-    ProtocolError,
     RerunError,
     TrimmedError,
     UnavailableError,
@@ -81,10 +81,7 @@ class Backtest:
         )
         events = {e.commit_ts: e for page in await session.collect(request) for e in page.events}
         if not all(event.HasField("unreadable_count") for event in events.values()):
-            raise ProtocolError(
-                "this node is older than 0.17.0, and cannot serve a rerun; upgrade all nodes before"
-                " their clients"
-            )
+            raise too_old_to("serve a rerun")
         if not session.cluster_id:
             await cluster.any_status(session)
         self._shared.cluster_id = session.cluster_id

@@ -14,10 +14,10 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.session.session import Session
+from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import decode, requests
 from statehouse._shared import conditions
 from statehouse._shared.conditions import Condition
-from statehouse.errors import ProtocolError
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import Preview, StateResult
 
@@ -80,10 +80,7 @@ async def select(session: Session, request: state.ScanRequest) -> state.ScanResp
     for other in others:
         response.MergeFrom(other)
     if not response.HasField("selected"):
-        raise ProtocolError(
-            "this node is older than 0.17.0, and cannot search for this client; upgrade all nodes"
-            " before their clients"
-        )
+        raise too_old_to("search for this client")
     return response
 
 
