@@ -36,6 +36,11 @@ SELECTIONS = {
     "of paths": {"delimiter": "/", "limit": 1000},
     "counted": {"count": True},
 }
+SKIMS = {
+    "in reverse": ({"page": {"reverse": True}}, {"members": ["field"]}),
+    "by a text": ({}, {"containing": [b"absent"]}),
+    "early": ({"page": {"reverse": True}, "at": AT_EARLY}, {}),
+}
 SELECTED_SCOPES = {
     "in the agent": AGENT,
     "in the fork": NAMESPACE | {"agent_id": "fork"},
@@ -246,6 +251,11 @@ class Scenarios:
             self._store.page_pool = self._store.page_pool.successor(self._store.head.commit_ts)
             selection = fields | {"is_agent_prefix": "agent_id" not in scope}
             await self._call(f"state.Scan {name} {title}", **scope, selection=selection)
+        for agent_id, (name, (fields, skim)) in product(("a", "fork"), SKIMS.items()):
+            self._store.page_pool = self._store.page_pool.successor(self._store.head.commit_ts)
+            query = NAMESPACE | {"agent_id": agent_id, "prefix": ""} | fields
+            title = f"state.ReadMany skimming {agent_id} {name}"
+            await self._call(title, queries=[query], skims=[skim])
 
     async def _commits(self):
         for name, fields in CONDITIONS.items():

@@ -1,6 +1,6 @@
 """The calls and types of the client that only the tools use. `client.tooling` has public ones."""
 
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -24,11 +24,14 @@ from statehouse._client.calls import (
     reads,
     replay,
     selection,
+    skims,
 )
 from statehouse._client.calls.rerun_diffs import ATTRIBUTES_KEY as ATTRIBUTES_KEY
 from statehouse._client.calls.search import search
 from statehouse._client.calls.selection import Filter as Filter
 from statehouse._client.calls.selection import Name, Row
+from statehouse._client.calls.skims import Skim as Skim
+from statehouse._client.calls.skims import Skimmed as Skimmed
 from statehouse._client.calls.transactions import sending
 from statehouse._client.calls.transactions.outside_reads import Agent as Agent
 from statehouse._client.calls.transactions.outside_reads import Block as Block
@@ -160,6 +163,15 @@ async def read_changed(
     """
     request = scope_of(client).read_changed(queries)
     return (await session_of(client).run(reads.read_many, request))[0]
+
+
+async def read_skimmed(
+    client: AsyncStatehouse, queries: Sequence[tuple[Get | Skim, int]]
+) -> list[Any]:
+    """Like `read_changed`, but in order instead of from one snapshot. See `skims.read`."""
+    request = skims.build(scope_of(client), queries)
+    results: list[Any] = await session_of(client).run(skims.read, request)
+    return results
 
 
 async def read_encoded(

@@ -60,6 +60,11 @@ class PageRow(Struct, frozen=True, gc=False):
             record.committed_at_us,
         )
 
+    def record(self) -> Record:
+        """Reverses `of`, except for the attachment."""
+        times = self.commit_ts, self.committed_at_us
+        return Record(self.key, self.kind, self.value, self.version, *times)
+
     @property
     def stored_bytes(self) -> int:
         return len(self.key) + len(self.value) + len(self.attachment)

@@ -226,11 +226,14 @@ class PagePool:
 
     # -- For readers
 
-    def find(self, keys: Keys, position: bytes, at: int) -> Found | None:
-        """Returns the page with the keys that follow a position, if it can serve `at`."""
+    def find(self, keys: Keys, position: bytes, at: int, *, reverse: bool = False) -> Found | None:
+        """Returns the page with the keys that follow a position, if it can serve `at`.
+
+        With `reverse`, it is the page with the keys up to the position.
+        """
         with self._lock:
             self._is_used = self.capacity_bytes > 0
-            entry = self._entry_after(keys, position, at)
+            entry = self._entry_with(keys, position if reverse else position + b"\0", at)
             if entry is None:
                 return None
             self.counts.hits += 1
@@ -249,7 +252,7 @@ class PagePool:
         """Whether at most so many pages have all keys with start < key <= end."""
         with self._lock:
             for _ in range(pages_max):
-                if (entry := self._entry_after(keys, start, at)) is None:
+                if (entry := self._entry_with(keys, start + b"\0", at)) is None:
                     return False
                 if (start := entry.extent.end) >= end:
                     return True
@@ -272,6 +275,19 @@ class PagePool:
                     if is_boundary and position < start and start.endswith(terminated("")):
                         end = start
             return end
+
+    def gap_start(self, keys: Keys, start: bytes, position: bytes, at: int) -> bytes:
+        """Like `gap_end`, for a read that goes back from a position, at most to `start`."""
+        with self._lock:
+            for layer in filter(None, (self._present.get(keys), self._past.get((keys, at)))):
+                last = bisect_left(layer.ends, position)
+                earlier = layer.entries[max(last - _REPLACED_PAGES_MAX - 1, 0) : last]
+                for number, entry in enumerate(reversed(earlier)):
+                    if entry.extent.end <= start:
+                        break
+                    if entry.extent.is_full or number == _REPLACED_PAGES_MAX:
+                        start = entry.extent.end
+            return start
 
     def add(
         self, keys: Keys, extent: Extent, page: Page, at: int, epoch: int | None
@@ -312,11 +328,12 @@ class PagePool:
             if entry in self._by_last_use:
                 self._remove(entry)
 
-    def _entry_after(self, keys: Keys, position: bytes, at: int) -> Entry | None:
+    def _entry_with(self, keys: Keys, row_key: bytes, at: int) -> Entry | None:
         for layer in (self._past.get((keys, at)), self._present.get(keys)):
-            entry = None if layer is None else next(layer.following(position), None)
-            if entry is not None and entry.extent.start <= position and entry.since <= at:
-                return entry
+            if layer is not None and (index := bisect_left(layer.ends, row_key)) < len(layer.ends):
+                entry = layer.entries[index]
+                if entry.extent.start < row_key and entry.since <= at:
+                    return entry
         return None
 
     def _writes_since(self, keys: Keys, extent: Extent, at: int) -> dict[bytes, int] | None:

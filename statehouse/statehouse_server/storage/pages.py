@@ -5,7 +5,7 @@ So forks, removals, erasures, trimming and altered data mean what they mean to a
 A position is a row key, and a read continues after it. Only the start of a scope is no whole name.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final
 
@@ -32,6 +32,8 @@ from statehouse_server.storage.table_rows import Rows
 _PAGE_ROWS: Final = 256
 _PAGE_BYTES: Final = 512 * 1024
 """A page ends with the row that reaches either."""
+_SHORT_PAGE_ROWS: Final = 32
+"""The least that a backward read asks for."""
 _PAGE_PATHS: Final = 64
 """Each path takes a seek, and a write drops their page."""
 _BYTES_PER_PAUSE: Final = 32 * 1024
@@ -112,6 +114,30 @@ class PageReader:
             start = _bounds(scope)[0]
             yield from self._spans(scope, max(start, _position(scope, scope.agent_id, after)))
 
+    def spans_backward(self, scan: AgentScan, expected_rows: int) -> Iterator[Span | Pause]:
+        """Yields the spans of one agent that precede `scan.after`, the last first.
+
+        The indexes of each ascend. `expected_rows` only keeps a short read from filling a page.
+        """
+        scope, before = scan
+        keys, (start, position) = Keys.of(scope), _bounds(scope)
+        if before:
+            position = min(position, _position(scope, scope.agent_id, before))
+        count_up_to = bisect_left  # Only the first position is itself left out.
+        while position > start:
+            if (found := self._pool.find(keys, position, self._at, reverse=True)) is not None:
+                extent = found.entry.extent
+                page, entry = yield from self._up_to_date(keys, found)
+            else:
+                rows_max = min(max(expected_rows + 1, _SHORT_PAGE_ROWS), _PAGE_ROWS)
+                page, extent = yield from self._read_page_backward(scope, position, rows_max)
+                entry = self._offer(keys, extent, page)
+            row_keys = page.row_keys
+            indexes = range(bisect_right(row_keys, start), count_up_to(row_keys, position))
+            yield from self._lend(page, indexes, entry)
+            position, count_up_to = extent.start, bisect_right
+            expected_rows -= len(indexes)
+
     def _spans(self, scope: Scope, position: bytes) -> Generator[Span | Pause, None, bytes]:
         """Returns the position that it has reached."""
         keys, end = Keys.of(scope), _bounds(scope)[1]
@@ -120,8 +146,7 @@ class PageReader:
         while position < end:
             if (found := self._pool.find(keys, position, self._at)) is not None:
                 rows, extent = None, found.entry.extent
-                page = (yield from self._refreshed(found)) if found.stale_keys else found.page
-                entry = self._keep(keys, found, page) if found.stale_keys else found.entry
+                page, entry = yield from self._up_to_date(keys, found)
             elif scope.is_agent_prefix and not self.has_room:
                 break
             else:
@@ -149,6 +174,14 @@ class PageReader:
     def _offer(self, keys: Keys, extent: Extent, page: Page) -> Entry | None:
         self._pool.counts.misses += 1
         return self._pool.add(keys, extent, page, self._at, self._epoch) if self.has_room else None
+
+    def _up_to_date(
+        self, keys: Keys, found: Found
+    ) -> Generator[Pause, None, tuple[Page, Entry | None]]:
+        if not found.stale_keys:
+            return found.page, found.entry
+        page = yield from self._refreshed(found)
+        return page, self._keep(keys, found, page)
 
     def _keep(self, keys: Keys, found: Found, page: Page) -> Entry | None:
         """Offers a page whose stale keys were read again."""
@@ -194,6 +227,41 @@ class PageReader:
                 yield None
         return Page(kept), Extent(start, end, False, self._has_read_forks)
 
+    def _read_page_backward(
+        self, scope: Scope, position: bytes, rows_max: int
+    ) -> Generator[Pause, None, tuple[Page, Extent]]:
+        scope_start, scope_end = _bounds(scope)
+        start = self._pool.gap_start(Keys.of(scope), scope_start, position, self._at)
+        # The page of a longer prefix begins with no whole name, but every page must end with one.
+        end = position if position.endswith(terminated("")) else position + terminated("")
+        last_key = names(end)[2]
+        kept: list[PageRow] = []
+        size_bytes, pause_at_bytes, self._has_read_forks = 0, _BYTES_PER_PAUSE, False
+        for row in self._rows_of(AgentScan(scope, last_key + "\0"), reverse=True):
+            if row is None:
+                yield None
+                continue
+            if row.row_key <= start or len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
+                start = max(start, row.row_key)
+                break
+            kept.append(row)
+            size_bytes += len(row.value) + len(row.attachment)
+            if size_bytes >= pause_at_bytes:
+                pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
+                yield None
+        if not (yield from self._has_key_after(scope, last_key)):
+            end = scope_end  # Keys that are appended then mark this page, and need no new one.
+        is_full = len(kept) == _PAGE_ROWS or size_bytes >= _PAGE_BYTES
+        return Page(kept[::-1]), Extent(start, end, is_full, self._has_read_forks)
+
+    def _has_key_after(self, scope: Scope, key: str) -> Generator[Pause, None, bool]:
+        later_keys = PrefixScan(scope.prefix, key)
+        for entry in self._records.live(scope.namespace, scope.agent_id, later_keys, self._at):
+            if entry is not None:
+                return True
+            yield None
+        return False
+
     def _rows_after(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
         if not scope.is_agent_prefix:
             is_start = position == _bounds(scope)[0]
@@ -222,7 +290,7 @@ class PageReader:
                 one = scope._replace(agent_id=agent_id, is_agent_prefix=False)
                 yield AgentScan(one, after if agent == first else "")
 
-    def _rows_of(self, scan: AgentScan) -> Iterator[PageRow | Pause]:
+    def _rows_of(self, scan: AgentScan, *, reverse: bool = False) -> Iterator[PageRow | Pause]:
         namespace, agent_id = scan.scope.namespace, scan.scope.agent_id
         agent = agent_key(namespace, agent_id)
         self.unkept_rows += not self.has_room
@@ -233,17 +301,18 @@ class PageReader:
             for path in self._paths_of(scan):
                 yield None if path is None else PageRow(agent + terminated(path), path)
             return
-        for record in self._records_of(scan):
+        for record in self._records_of(scan, reverse):
             is_live = record is not None and record.kind != _TOMBSTONE
             yield PageRow.of(agent, record) if record and is_live else None
 
-    def _records_of(self, scan: AgentScan) -> Iterable[Record | Pause]:
+    def _records_of(self, scan: AgentScan, reverse: bool) -> Iterable[Record | Pause]:
         (namespace, agent_id, prefix, *_), after = scan
         if scan.scope.is_whole_key:
             is_passed = after >= prefix
             return [] if is_passed else [self._records.get(namespace, agent_id, prefix, self._at)]
-        entries = self._records.live(namespace, agent_id, PrefixScan(prefix, after), self._at)
-        return read_in_bulk(self._rows, self._records, entries)
+        keys = PrefixScan(prefix, after, reverse)
+        entries = self._records.live(namespace, agent_id, keys, self._at)
+        return read_in_bulk(self._rows, self._records, entries, reverse)
 
     def _paths_of(self, scan: AgentScan) -> Iterator[str | Pause]:
         scope, after = scan

@@ -1,6 +1,6 @@
 """Helpers for the tests of the cost of listings."""
 
-from statehouse._client.calls import reads
+from statehouse._client.calls import reads, skims
 from statehouse._client.session.session import Session
 from statehouse._client.wire import decode
 
@@ -27,6 +27,13 @@ def count_reads(monkeypatch):
 
         return encoded_result_of(make_counted, record, served_at)
 
+    async def counting_skimmed(session, request, read=skims.read):
+        results = await read(session, request)
+        # Of an ancestor, a walk gets only a few ids. `record_reads` counts their bytes.
+        for skim in (skim for skim in request.skims if "parent" not in skim.members):
+            records.extend(row for row in results[skim.query] if row.data is not None)
+        return results
+
     async def counting_items(*arguments):
         listed = await items(*arguments)
         records.extend(listed)
@@ -39,6 +46,7 @@ def count_reads(monkeypatch):
 
     monkeypatch.setattr(decode, "result_of", counting)
     monkeypatch.setattr(decode, "encoded_result_of", counting_encoded)
+    monkeypatch.setattr(skims, "read", counting_skimmed)
     monkeypatch.setattr(reads, "items", counting_items)
     return count
 

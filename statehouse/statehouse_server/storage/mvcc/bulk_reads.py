@@ -20,7 +20,10 @@ _BYTES_PER_ITERATOR: Final = 128 * 1024
 
 
 def read_in_bulk(
-    rows: Rows, records: Records, entries: Iterable[tuple[str, VersionRef] | Pause]
+    rows: Rows,
+    records: Records,
+    entries: Iterable[tuple[str, VersionRef] | Pause],
+    reverse: bool = False,
 ) -> Iterator[Record | Pause]:
     """Yields the record of each entry of `Records.live`."""
     batch: list[tuple[str, VersionRef]] = []
@@ -32,25 +35,29 @@ def read_in_bulk(
         # An entry of a past state may come with its row, which is too large to hold on to.
         has_row = entry[1][2] is not None
         if has_row or len(batch) == _KEYS_PER_BATCH:
-            yield from _read(rows, records, batch)
+            yield from _read(rows, records, batch, reverse)
             batch = []
         elif len(batch) % _KEYS_PER_PAUSE == 0:
             yield None
-    yield from _read(rows, records, batch)
+    yield from _read(rows, records, batch, reverse)
 
 
-def _read(rows: Rows, records: Records, batch: list[tuple[str, VersionRef]]) -> Iterator[Record]:
+def _read(
+    rows: Rows, records: Records, batch: list[tuple[str, VersionRef]], reverse: bool
+) -> Iterator[Record]:
     """Holds no iterator while the caller waits: that would keep erased values, on disk too."""
     while batch:
-        first_records = _read_first(rows, records, batch)
+        first_records = _read_first(rows, records, batch, reverse)
         batch = batch[len(first_records) :]
         yield from first_records
 
 
-def _read_first(rows: Rows, records: Records, batch: list[tuple[str, VersionRef]]) -> list[Record]:
+def _read_first(
+    rows: Rows, records: Records, batch: list[tuple[str, VersionRef]], reverse: bool
+) -> list[Record]:
     unread = (ref for _, ref in batch if ref[2] is None)
     row_keys = (record_key(prefix, latest[1], latest[0]) for prefix, latest, _ in unread)
-    found = rows.get_many(Table.RECORDS, row_keys)
+    found = rows.get_many(Table.RECORDS, row_keys, reverse)
     first_records, size_bytes = [], 0
     for key, (prefix, latest, row) in batch:
         if row is None:

@@ -7,21 +7,17 @@ nothing needs invalidating. See docs/design/integrations.md#the-savers-cache.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, NamedTuple, Self
-
-import msgspec
+from functools import partial
+from typing import Any, ClassVar, Final, Self
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import ALL_VALUES, read_changed, read_encoded
+from statehouse._toolkit.calls import ALL_VALUES, Skimmed, read_changed, read_encoded
 from statehouse._values.codec import Encoded, encode
-from statehouse.integrations.langgraph._format.layout import Lineage
 from statehouse.models.state import us_of_datetime
 
 _ROW_OVERHEAD_BYTES: Final = 512
 _PARSED_BYTES_PER_JSON_BYTE: Final = 6
-
-_decode_lineage: Final = msgspec.json.Decoder(Lineage).decode
 
 
 @dataclass(slots=True)
@@ -35,7 +31,6 @@ class Row:
     size_bytes: int
     """The approximate memory that it holds once it is decoded."""
     _value: Any = None
-    _lineage: Lineage | None = None
     exists: ClassVar[bool] = True
 
     @property
@@ -44,13 +39,6 @@ class Row:
         if self._value is None:
             self._value = self.encoded.decoded()
         return self._value
-
-    @property
-    def lineage(self) -> Lineage:
-        """The fields that a walk needs, if this is a checkpoint's record. The rest is skipped."""
-        if self._lineage is None:
-            self._lineage = _decode_lineage(self.encoded.data)
-        return self._lineage
 
     @classmethod
     def create(cls, key: str, value: Encoded, commit_ts: int, committed_at_us: int) -> Self:
@@ -65,16 +53,16 @@ class Row:
         time_us = us_of_datetime(result.committed_at)
         return cls.create(result.key, encode(result.value), result.commit_ts, time_us)
 
+    @classmethod
+    def of_skimmed(cls, row: Skimmed, data: bytes) -> Self:
+        """Return the row for a result of a `Skim` that names no members, given its value."""
+        return cls.create(row.key, Encoded(data, row.is_json), row.commit_ts, row.committed_at_us)
+
 
 Rows = Mapping[str, Row]
 """Rows of one thread, by key."""
 
 NO_ROWS: Final[Rows] = {}
-
-
-def lineage_of(record: Any) -> Lineage:
-    """Return the fields that a walk needs, of a `Row` or of any other checkpoint's record."""
-    return record.lineage if type(record) is Row else msgspec.convert(record.value, Lineage)
 
 
 async def read_rows(client: AsyncStatehouse, *queries: Get | Scan) -> list[Any]:
@@ -93,47 +81,20 @@ def size_bytes(rows: Rows) -> int:
     return sum([row.size_bytes for row in rows.values()])
 
 
-class Listing(NamedTuple):
-    """A graph's records and pending writes in a range of keys. Values may be omitted."""
-
-    records: Mapping[str, Any] = NO_ROWS
-    """By key."""
-    records_after: str = ""
-    """`records` has every key between this one and its highest."""
-    writes: Sequence[Any] = ()
-    writes_after: str | None = None
-    """`writes` has every key after this one. None if it is incomplete."""
-    writes_before: str | None = None
-    """Where that range ends, if it does."""
-
-    def has_writes(self, first: str, last: str) -> bool:
-        """Return whether it has all pending writes from one `GraphKeys.writes` to another."""
-        starts_in_time = self.writes_after is not None and self.writes_after <= first
-        return starts_in_time and (self.writes_before is None or last < self.writes_before)
-
-
 def has_value(row: Any) -> bool:
     """Return False if the node omitted a row's value, and the cache did not have it."""
     return type(row) is Row or type(row) is StateResult
 
 
-async def read_new(
-    client: AsyncStatehouse,
-    cached: Rows,
-    queries: Sequence[Get | Scan],
-    others: Sequence[tuple[Get | Scan, int]] = (),
-) -> list[Any]:
-    """Like `read`, but a value that is neither cached nor newer than the cache stays omitted."""
-    last = max([row.commit_ts for row in cached.values()], default=ALL_VALUES)
-    results = await read_changed(client, [*((query, last) for query in queries), *others])
+def completed(cached: Rows, result: Any) -> Any:
+    """Return the cached `Row` for a result whose value was omitted, or else that result."""
+    row = None if type(result) is StateResult else cached.get(result.key)
+    return row if row is not None and _is_same_version(row, result) else result
 
-    def from_cache(result: Any) -> Any:
-        row = None if type(result) is StateResult else cached.get(result.key)
-        return row if row is not None and _is_same_version(row, result) else result
 
-    for number, found in enumerate(results[: len(queries)] if cached else ()):
-        results[number] = [*map(from_cache, found)] if type(found) is list else from_cache(found)
-    return results
+def last_commit(cached: Rows) -> int:
+    """Return the `values_after` for a read of these rows."""
+    return max([row.commit_ts for row in cached.values()], default=ALL_VALUES)
 
 
 async def read(
@@ -146,9 +107,13 @@ async def read(
 
     `others` are further queries of the same snapshot, each with `ALL_VALUES` or `NO_VALUES`.
     """
-    results = await read_new(client, cached, queries, others)
+    last = last_commit(cached)
+    results = await read_changed(client, [*((query, last) for query in queries), *others])
     if not cached:
         return results
+    complete = partial(completed, cached)
+    for number, found in enumerate(results[: len(queries)]):
+        results[number] = [*map(complete, found)] if type(found) is list else complete(found)
     lists = [found if isinstance(found, list) else [found] for found in results[: len(queries)]]
     omitted = {
         Get(query.agent_id, row.key, at=query.at): row

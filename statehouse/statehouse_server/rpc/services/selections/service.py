@@ -18,6 +18,7 @@ from statehouse_proto.v2.state_pb2 import (
     NearestRequest,
     NearestResponse,
     Query,
+    ReadManyRequest,
     ScanRequest,
     ScanResponse,
     Selected,
@@ -33,6 +34,7 @@ from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure import scheduler
 from statehouse_server.rpc.backpressure.admission import Admission
+from statehouse_server.rpc.services import range_reads
 from statehouse_server.rpc.services.lifetimes import Lifetimes
 from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.reads import Reads
@@ -49,6 +51,8 @@ _SHORT_BYTES: Final = 512 * 1024
 _SHORT_UNKEPT_ROWS: Final = 64
 """A selection that exceeds one of these starts again as a stream, which has keepalives. Only
 the pages in the pool are not lost then."""
+_SKIMMED_BYTES_MAX: Final = 2 * 1024 * 1024
+"""A reply with skims ends itself long before, unless its last page or query is huge."""
 _PART_OVERHEAD_BYTES: Final = 256
 _POSITION_BYTES_MAX: Final = 4 * limits.NAME_BYTES_MAX
 
@@ -75,7 +79,10 @@ _ORDERS: Final[dict[str | None, Callable[[Source], Iterator[Part]]]] = {
 }
 
 
-def is_selection(request: Any) -> bool:
+def uses_pages(request: Any) -> bool:
+    """Whether a read is a selection or has skims. It then needs a view of its own."""
+    if type(request) is ReadManyRequest:
+        return bool(request.skims)
     return type(request) is ScanRequest and request.HasField("selection")
 
 
@@ -155,7 +162,6 @@ class _Reply:
         self.queries = [] if self._is_agent_prefix else [request]
         """What to verify before the rows are read."""
 
-    @property
     def is_long(self) -> bool:
         """Whether it has read much that a second attempt would read again."""
         source = self._source
@@ -219,28 +225,34 @@ def _size_bytes(row: _Found | Selected) -> int:
 class _OneMessage:
     """Collects a reply in turns, for as long as it is short."""
 
-    def __init__(self, reply: _Reply, rows: Iterator[Any], now_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        reply: range_reads.Rows,
+        now_s: Callable[[], float],
+        bytes_max: int,
+        is_long: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._reply = reply
-        self._rows = rows
         self._now_s = now_s
+        self._bytes_left = bytes_max
+        self._is_long = is_long
         self._stop_at_s = now_s() + _SHORT_S
         self._collected: list[Any] = []
-        self._size_bytes = 0
-        self.message: ScanResponse | None = None
+        self.message: Message | None = None
 
     def run_turn(self) -> bool:
         """Returns whether it needs another."""
-        now_s, reply = self._now_s, self._reply
+        now_s, (rows, size_bytes, build) = self._now_s, self._reply
         pause_at_s = now_s() + scheduler.TURN_S
-        for row in self._rows:
+        for row in rows:
             if row is not None:
                 self._collected.append(row)
-                self._size_bytes += _size_bytes(row) + _PART_OVERHEAD_BYTES
-                if self._size_bytes > _SHORT_BYTES:
+                self._bytes_left -= size_bytes(row) + _PART_OVERHEAD_BYTES
+                if self._bytes_left < 0:
                     return False
             if now_s() >= pause_at_s:
-                return not reply.is_long and pause_at_s < self._stop_at_s
-        self.message = reply.build(self._collected)
+                return not self._is_long() and pause_at_s < self._stop_at_s
+        self.message = build(self._collected)
         return False
 
 
@@ -264,20 +276,24 @@ class Selections:
         return self._admission.stream(caller.user, messages, NearestResponse().SerializeToString())
 
     async def single_message(
-        self, view: StateView, request: ScanRequest, caller: Caller
+        self, view: StateView, request: ScanRequest | ReadManyRequest, caller: Caller
     ) -> Message | None:
         """Return the whole reply, or None if it needs a stream. Other calls run meanwhile."""
         if self._running_count >= limits.RUNNING_SEARCHES_MAX:
             return None
         self._running_count += 1
         try:
-            await self._import_for(request)
-            reply, pacer = _Reply(self._reads, view, request, caller), self._reads.pacer
-            verification = self._reads.verification_steps(view, request, reply.queries)
-            collector = _OneMessage(reply, chain(verification, reply.rows()), pacer.now_s)
+            pacer = self._reads.pacer
+            if isinstance(request, ScanRequest):
+                await self._import_for(request)
+                collector = self._selected(view, request, caller)
+                throttle_after_s = _THROTTLE_AFTER_S / self._running_count
+            else:
+                collector = self._skimmed(view, request)
+                throttle_after_s = scheduler.THROTTLE_AFTER_S
             # Several that began at once would delay other calls by a turn each.
             is_unfinished = self._running_count > 1 or await pacer.run_short(collector.run_turn)
-            read = pacer.start(throttle_after_s=_THROTTLE_AFTER_S / self._running_count)
+            read = pacer.start(throttle_after_s=throttle_after_s)
             while is_unfinished and await read.resume():
                 try:
                     is_unfinished = collector.run_turn()
@@ -286,6 +302,17 @@ class Selections:
             return collector.message
         finally:
             self._running_count -= 1
+
+    def _selected(self, view: StateView, request: ScanRequest, caller: Caller) -> _OneMessage:
+        reply = _Reply(self._reads, view, request, caller)
+        rows = chain(self._reads.verification_steps(view, request, reply.queries), reply.rows())
+        result = range_reads.Rows(rows, _size_bytes, reply.build)
+        return _OneMessage(result, self._reads.pacer.now_s, _SHORT_BYTES, reply.is_long)
+
+    def _skimmed(self, view: StateView, request: ReadManyRequest) -> _OneMessage:
+        result = range_reads.read_many(self._reads, view, request)
+        rows = chain(self._reads.verification_steps(view, request, request.queries), result.rows)
+        return _OneMessage(result._replace(rows=rows), self._reads.pacer.now_s, _SKIMMED_BYTES_MAX)
 
     async def _messages(
         self, request: ScanRequest, caller: Caller, build: Callable[[_Reply, list[Any]], Message]

@@ -28,6 +28,7 @@ from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     THREAD_KEYS,
     WRITES,
+    GraphKeys,
 )
 from statehouse.integrations.langgraph._saver import message_lists
 from statehouse.integrations.langgraph._saver.loading import deltas
@@ -477,21 +478,25 @@ def test_the_history_of_delta_channels_does_not_depend_on_the_cache(seed, tmp_pa
     run(scenario)
 
 
-def test_the_latest_history_includes_a_turn_that_overtakes_the_load(tmp_path, monkeypatch):
+def test_the_latest_history_is_that_of_one_checkpoint_while_turns_overtake_the_load(
+    tmp_path, monkeypatch
+):
     async def scenario():
         async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
-            application, prefetch = DeltaApplication(client, 0), deltas._prefetch
+            application, latest_key = DeltaApplication(client, 0), deltas._latest_key
             saver, other = application.savers[0], application.graphs[1]
 
             async def overtaken(*arguments):
-                monkeypatch.setattr(deltas, "_prefetch", prefetch)
-                ahead = await prefetch(*arguments)
+                monkeypatch.setattr(deltas, "_latest_key", latest_key)
                 await other.ainvoke({"messages": [HumanMessage("second")]}, THREAD)
-                return ahead
+                key = await latest_key(*arguments)
+                await other.ainvoke({"messages": [HumanMessage("third")]}, THREAD)
+                query["config"] = GraphKeys("t", "").config(key.rpartition("/")[2])
+                return key
 
             await other.ainvoke({"messages": [HumanMessage("first")]}, THREAD)
             await application.history(saver, THREAD)
-            monkeypatch.setattr(deltas, "_prefetch", overtaken)
+            monkeypatch.setattr(deltas, "_latest_key", overtaken)
             query = {"config": THREAD, "channels": ["notes"]}
             history = await saver.aget_delta_channel_history(**query)
             assert len(history["notes"]["writes"]) == 2
@@ -558,7 +563,7 @@ def test_a_turn_with_delta_channels_reads_only_what_is_new(statehouse, monkeypat
         graph.invoke(messages(), THREAD)
     reads = record_reads(monkeypatch)
     state = graph.invoke(messages(), THREAD)
-    assert len(reads) == 2
+    assert len(reads) == 3  # The latest checkpoint, its ancestors, and their writes.
     assert sum(reads) < 15_000
     assert state == builder.compile(StatehouseSaver(statehouse)).get_state(THREAD).values
     assert len(state["messages"]) == 26

@@ -267,10 +267,10 @@ def test_a_cold_load_of_a_long_thread_takes_few_calls_and_decodes_few_records(cl
 
 
 def test_a_load_asks_for_a_bounded_page_however_many_steps_it_expects(client, monkeypatch):
-    """A busy node would throttle a larger one."""
+    """Most of them may be of other branches, and it holds them all in memory."""
     graph = agent(StatehouseSaver(client))
     turn(graph, "files")
-    monkeypatch.setattr(deltas, "steps_since_snapshot", lambda *_: 5000)
+    monkeypatch.setattr(deltas, "steps_since_snapshot", lambda *_: 10**12)
     limits, collect = [], Session.collect
 
     def recording(self, request):
@@ -278,8 +278,8 @@ def test_a_load_asks_for_a_bounded_page_however_many_steps_it_expects(client, mo
         return collect(self, request)
 
     monkeypatch.setattr(Session, "collect", recording)
-    StatehouseSaver(client).get_delta_channel_history(config=THREAD, channels=CHANNELS)
-    assert max(limits) == 1000
+    graph.checkpointer.get_delta_channel_history(config=THREAD, channels=CHANNELS)
+    assert max(limits) == 10_000
 
 
 @pytest.mark.parametrize("name", ["files", "fichiers/été", 'a "b"\n\\c'])

@@ -55,14 +55,8 @@ class DeltaHistory(NamedTuple):
     """What was read to rebuild the delta channels of a checkpoint."""
 
     checkpoint_key: str
-    records_after: str
-    writes_after: str
-    """Its records and its pending writes sort after these keys."""
-    record_count: int
-    write_count: int
-    """How many of each are known from there to the checkpoint."""
-    seed_chunks: tuple[Get, ...]
     rows: Rows
+    """The pending writes that may be to those channels, and the chunks of their seeds."""
     messages: message_lists.Known
 
 

@@ -1,58 +1,61 @@
 """Loads what LangGraph needs to rebuild each `DeltaChannel`: its last value and later writes.
 
 LangGraph's default implementation loads every intermediate checkpoint in full, one at a time. Here
-the cache only predicts which keys a load needs. One read lists those, and the load then proceeds as
-without a cache, reading whatever else it needs.
+the node skims them: it sends the fields that the walk needs, and the pending writes of the tasks
+that name a channel. The result is the same if it sends more.
 
-A load reads the pending writes of every ancestor back to the snapshot, as LangGraph's own savers
-do. They replay even a write that no step applied, and no checkpoint shows where those are.
+The pending writes of every ancestor back to the snapshot count, as in LangGraph's own savers. They
+replay even a write that no step applied, and no checkpoint shows where those are.
 """
 
 import logging
 import os
+import re
 import threading
 from collections.abc import Iterable, Mapping
 from itertools import chain, pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse.errors import LostValueError, PointOutOfRangeError, TrimmedError
+from statehouse._toolkit.calls import ALL_VALUES, NO_VALUES, Skim, read_skimmed
+from statehouse._values import layouts
+from statehouse.errors import LostValueError, TrimmedError
+from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
+    RESTORED_SEEDS,
     WHOLE_CHECKPOINT,
     GraphKeys,
     Serialized,
     StoredWrite,
+    checkpoint_key_of,
     steps_since_snapshot,
     writes_prefix_of,
-    written_channels,
 )
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
-from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Listing, Rows, has_value
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows, has_value
 from statehouse.integrations.langgraph._saver.loading.cache import DeltaHistory, GraphCache
+from statehouse.integrations.langgraph._saver.loading.origins import is_witness, witness_query
 from statehouse.integrations.langgraph._saver.loading.reader import (
-    ANCESTOR_BATCH_SIZE,
     DECODING_ERRORS,
-    PAGE_ROWS_MAX,
     Ancestors,
     ancestors,
     check_not_deleted,
     check_well_formed,
     read_seed,
+    skim_ancestors,
     sorted_writes,
     unsplit_values,
 )
 from statehouse.integrations.langgraph._saver.records import Codec
 
-_NEW_ROWS_MAX: Final = 2 * ANCESTOR_BATCH_SIZE
-"""How far a scan may go beyond the cached rows: the later ones may belong to other branches."""
+_NAMED_CHANNELS_MAX: Final = 16
+_is_plain: Final = re.compile(r"[\w.:-]{1,200}", re.ASCII).fullmatch
+"""Whether a skim can name a channel. No encoder of JSON escapes such a name."""
 
-_OLDER_ROWS_MAX: Final = 20
-"""The same for a scan that goes backwards from an older checkpoint."""
-
-_SEED_CHUNKS_MAX: Final = 1000
-"""In the first read, which is limited to 1,024 queries."""
+_SEED_QUERIES_MAX: Final = 900
+"""In the read of the writes, which is limited to 1,024 queries."""
 
 _SNAPSHOT_SETTING: Final = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
 
@@ -65,13 +68,6 @@ _RECOVERY: Final = (
 )
 
 _has_recommended_snapshots: Final = threading.Event()
-
-
-class _Prefetched(NamedTuple):
-    """The present rows of the keys that the previous load used, and of their neighbors."""
-
-    listing: Listing = Listing()
-    seed_chunks: Mapping[Get, Any] = {}
 
 
 async def delta_history(
@@ -94,30 +90,26 @@ async def _load(
     checkpoint_id: str | None,
     names: list[str],
 ) -> dict[str, dict[str, Any]]:
-    key = checkpoint_id and graph.checkpoint(checkpoint_id)
-    cached, is_older = _closest_history(cache, graph, key)
-    ahead = _Prefetched()
-    if cached is not None:
-        ahead = await _prefetch(client, graph, cached, key if is_older else None)
-    target = await _target(client, graph, key, ahead)
-    if target is None or not names:
-        return {name: {"writes": []} for name in names}
-    if target.key not in ahead.listing.records:  # It may be newer, as may its ancestors' writes.
-        ahead = _Prefetched()
-    codec.check_readable(target.value)
-    walk = await _walk(client, codec, graph, target, names, ahead.listing)
-    if len(walk.records) > _SLOW_LOAD_ANCESTORS:
-        _recommend_snapshots(graph, len(walk.records))
-    write_rows = await _write_rows(client, graph, target, walk.records, ahead.listing)
-    writes = _writes_since_seeds(target, walk, write_rows, names)
     state = cache.get(graph)
     current = NO_ROWS if state is None else state.rows
-    seeds, seed_chunks = await _seeds(client, graph, walk, ahead, current)
+    key = graph.checkpoint(checkpoint_id) if checkpoint_id else await _latest_key(client, graph)
+    found = key and await _walk(client, codec, graph, key, names, current)
+    if not found:
+        return {name: {"writes": []} for name in names}
+    target, walk = found
+    cached, is_older = _closest_history(cache, graph, key)
+    depths = _depths(target, walk, names)
+    rows, chunks = await _read_rows(client, graph, target, walk, depths, cached, current)
+    writes = _writes_since_seeds(walk, depths, rows)
+    seeds, chunks = await _seeds(client, graph, walk, chunks, current)
 
     serialized = [*(write.value for write in writes), *seeds.values()]
-    known = cached.messages if cached else {}
+    known: message_lists.Known = {}
     try:
-        values, known = message_lists.loads_all(codec, serialized, known)
+        if cached is None:  # To learn the messages pays only if the thread comes back.
+            values = [codec.loads(*value) for value in serialized]
+        else:
+            values, known = message_lists.loads_all(codec, serialized, cached.messages)
     except DECODING_ERRORS:
         for name, seed in seeds.items():
             check_well_formed(graph, walk.seeds[name], name, seed)
@@ -129,8 +121,7 @@ async def _load(
         history[name]["seed"] = value
     for name in walk.seeds.keys() - seeds.keys():
         history[name]["seed"] = (await unsplit_values(client, codec, graph, walk.seeds[name]))[name]
-    records = [target, *walk.records]
-    to_cache = _to_cache(graph, records, write_rows, seed_chunks, ahead.listing, known)
+    to_cache = DeltaHistory(key, cached_rows.by_key(chain(rows, chunks.values())), known)
     cache.put_history(graph, to_cache, is_older=is_older)
     return history
 
@@ -152,137 +143,184 @@ def _recommend_snapshots(graph: GraphKeys, ancestor_count: int) -> None:
 
 
 def _closest_history(
-    cache: GraphCache, graph: GraphKeys, key: str | None
+    cache: GraphCache, graph: GraphKeys, key: str
 ) -> tuple[DeltaHistory | None, bool]:
-    """Return the history that best predicts a load, and whether a later checkpoint was loaded."""
+    """Return the history that is most like a load's, and whether a later checkpoint was loaded."""
     latest = cache.get_history(graph)
-    if latest is None or not key or key >= latest.checkpoint_key:
+    if latest is None or key >= latest.checkpoint_key:
         return latest, False
     older = cache.get_history(graph, is_older=True)
     return older if older and key <= older.checkpoint_key else latest, True
 
 
-async def _prefetch(
-    client: AsyncStatehouse, graph: GraphKeys, cached: DeltaHistory, older_key: str | None
-) -> _Prefetched:
-    """List the keys that a load probably needs, in one read.
-
-    A turn needs those of the previous load, and the new ones. A page of history goes backwards, so
-    for the checkpoint with `older_key` as many keys as it walked are listed from there backwards.
-    """
-    thread, writes_before = graph.thread, None
-    if older_key:
-        record_limit = cached.record_count + _OLDER_ROWS_MAX
-        write_limit = cached.write_count + _OLDER_ROWS_MAX
-        writes_before = graph.writes(GraphKeys.of_checkpoint(thread, older_key)[1])
-        scans = (
-            Scan(thread, graph.checkpoints, record_limit, True, after=f"{older_key} "),
-            Scan(thread, graph.all_writes, write_limit, True, after=writes_before),
-        )
-    else:
-        limit = len(cached.rows) + _NEW_ROWS_MAX
-        scans = (
-            Scan(thread, graph.checkpoints, limit, after=cached.records_after),
-            Scan(thread, graph.all_writes, limit, after=cached.writes_after),
-        )
-    gets = cached.seed_chunks[:_SEED_CHUNKS_MAX]
-    try:
-        records, writes, *chunks = await cached_rows.read_new(client, cached.rows, [*scans, *gets])
-    except (TrimmedError, PointOutOfRangeError):
-        return _Prefetched()  # The previous seed may be gone, after retention or a restore.
-
-    writes_after: str | None
-    if older_key:
-        records_after = records[-1].key if len(records) == record_limit else ""
-        writes_after = writes[-1].key if len(writes) == write_limit else ""
-        writes.reverse()
-    else:
-        records_after = cached.records_after
-        writes_after = cached.writes_after if len(writes) < limit else None
-    by_key = {record.key: record for record in records}
-    return _Prefetched(
-        Listing(by_key, records_after, writes, writes_after, writes_before),
-        {get: chunk for get, chunk in zip(gets, chunks, strict=True) if has_value(chunk)},
-    )
+async def _latest_key(client: AsyncStatehouse, graph: GraphKeys) -> str:
+    keys = await client.list_keys(graph.thread, prefix=graph.checkpoints, limit=1, reverse=True)
+    return next(iter(keys), "")
 
 
-async def _target(
-    client: AsyncStatehouse, graph: GraphKeys, key: str | None, ahead: _Prefetched
-) -> Any:
-    """Return the record with a key, or without one the latest. None if it was never stored."""
-    if key:
-        record = ahead.listing.records.get(key)
-        if record is None or not has_value(record):
-            record = await client.get_state(graph.thread, key)
-        check_not_deleted(graph, record)
-        return record or None
-    latest = await client.scan_prefix(graph.thread, graph.checkpoints, limit=1, reverse=True)
-    return next(iter(latest), None)
+def _can_name(channels: list[str]) -> bool:
+    return len(channels) <= _NAMED_CHANNELS_MAX and all(map(_is_plain, channels))
+
+
+def _members(channels: list[str]) -> list[str]:
+    """Return the fields of an ancestor's record that a load of these channels uses."""
+    common = ["id", "parent", RESTORED_SEEDS, layouts.FIELD]
+    if not _can_name(channels):
+        return [*common, "values", "channel_versions"]
+    own = [f"{field}/{name}" for field in ("values", "channel_versions") for name in channels]
+    return [*common, f"values/{WHOLE_CHECKPOINT}", *sorted(own)]
 
 
 async def _walk(
     client: AsyncStatehouse,
     codec: Codec,
     graph: GraphKeys,
-    target: Any,
+    key: str,
     names: list[str],
-    listing: Listing,
-) -> Ancestors:
-    """Find the ancestors up to the seeds. Raises LostValueError if one that is needed is gone."""
-    metadata = codec.metadata(target.value["metadata"])
-    expected = steps_since_snapshot(metadata, names)
-    known = {key: record for key, record in listing.records.items() if has_value(record)}
-    walk = await ancestors(client, codec, graph, target, names, expected, known, as_rows=True)
+    current: Rows,
+) -> tuple[Any, Ancestors] | None:
+    """Return a record and its ancestors up to the seeds, or None if there is nothing to rebuild.
+
+    Raises:
+        LostValueError: It was deleted, or an ancestor that is needed is gone.
+    """
+
+    def steps_back(record: Any) -> int:
+        return steps_since_snapshot(codec.metadata(record.value["metadata"]), names)
+
+    members = _members(names)
+    # LangGraph has usually just loaded the latest checkpoint, whose record tells how far to read.
+    expected = steps_back(current[key]) if key in current else 0
+    target, earlier = await skim_ancestors(client, graph, key, expected, members)
+    check_not_deleted(graph, target)
+    if not (target.exists and names):
+        return None
+    codec.check_readable(target.value)
+    walk = await ancestors(
+        client, codec, graph, target, names, steps_back(target), earlier, members=members
+    )
     if walk.lost:
         raise LostValueError(
             f"thread {graph.thread}: the history of channel {min(walk.lost)} of checkpoint"
             f" {target.value['id']} was erased or trimmed, or pruned; continue from another"
             f" checkpoint. {_RECOVERY}"
         )
-    return walk
+    if len(walk.records) > _SLOW_LOAD_ANCESTORS:
+        _recommend_snapshots(graph, len(walk.records))
+    return target, walk
 
 
-async def _write_rows(
-    client: AsyncStatehouse, graph: GraphKeys, target: Any, records: list[Any], listing: Listing
-) -> dict[str, list[Any]]:
-    """Read the pending writes of the ancestors of `target`, by `GraphKeys.writes`.
+def _depths(target: Any, walk: Ancestors, names: list[str]) -> dict[str, int]:
+    """Return for each channel how many of the nearest ancestors have writes that count.
 
-    Those of a line of ancestors are mostly adjacent, and one scan costs much less than one each.
+    As on PostgreSQL, a seed is the whole value for as long as the channel keeps its version. No
+    step applied a write that precedes the next version: it may belong to another branch.
     """
-    rows: dict[str, list[Any]] = {writes_prefix_of(record.key): [] for record in records}
+    depths, line = dict.fromkeys(names, len(walk.records)), [target, *walk.records]
+    for name, seed in walk.seeds.items():
+        depth = next(number for number, record in enumerate(line) if record is seed)
+        while depth and _has_same_version(line[depth - 1], seed, name):
+            depth -= 1
+        depths[name] = depth
+    return depths
 
-    def add(page: Iterable[Any]) -> None:
-        for row in page:
-            rows.get(_prefix_of(row), []).append(row)
 
-    unread, after = sorted(rows), ""
-    if unread and listing.has_writes(unread[0], unread[-1]):
-        listed = [row for row in listing.writes if row.key > unread[0] and _prefix_of(row) in rows]
-        if (complete := await cached_rows.read_omitted(client, graph.thread, listed)) is not None:
-            add(complete)
-            return rows
-    while unread:
-        # A step has about one row of writes, unless it runs several tasks.
-        limit = min(len(unread) + ANCESTOR_BATCH_SIZE, PAGE_ROWS_MAX)
-        scan = Scan(graph.thread, graph.all_writes, limit, after=max(after, unread[0]))
-        # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
-        page, present = await cached_rows.read_rows(client, scan, Get(graph.thread, target.key))
+async def _read_rows(
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    target: Any,
+    walk: Ancestors,
+    depths: dict[str, int],
+    history: DeltaHistory | None,
+    current: Rows,
+) -> tuple[list[Any], dict[Get, Any]]:
+    """Return the ancestors' pending writes that may count, and the seeds' chunks that it found."""
+    earlier = NO_ROWS if history is None else history.rows
+    values_after = cached_rows.last_commit(earlier)
+    cached = {
+        **earlier,
+        **{k: row for k, row in current.items() if row.commit_ts <= target.commit_ts},
+    }
+    skims = [(skim, values_after) for skim in _write_skims(graph, walk.records, depths)]
+    # Deleted writes leave no gap to notice, but a deletion takes the descendants first.
+    queries: list[tuple[Get | Skim, int]] = [*skims, (Get(graph.thread, target.key), NO_VALUES)]
+    seed_queries = _seed_queries(graph, walk, cached)
+    try:
+        *results, present = await read_skimmed(client, [*chain(*seed_queries.values()), *queries])
+    except TrimmedError:  # `read_seed` knows where else a seed may be.
+        seed_queries = {}
+        *results, present = await read_skimmed(client, queries)
+    if has_value(present):
         check_not_deleted(graph, present)
-        add(page)
-        if len(page) < limit:
-            break
-        after = page[-1].key
-        unread = [prefix for prefix in unread if prefix > after or after.startswith(prefix)]
-    return rows
+
+    remaining, chunks = iter(results), dict[Get, Any]()
+    for name, own in seed_queries.items():
+        *found, (_, witness) = [(get, next(remaining)) for get, _ in own]
+        if is_witness(witness, walk.seeds[name]):
+            chunks |= {get: cached_rows.completed(cached, result) for get, result in found}
+
+    ancestor_keys = {record.key for record in walk.records}
+    listed = [
+        cached_rows.completed(cached, row) if row.data is None else Row.of_skimmed(row, row.data)
+        for row in chain(*remaining)
+        if checkpoint_key_of(row.key) in ancestor_keys
+    ]
+    if (rows := await cached_rows.read_omitted(client, graph.thread, listed)) is None:
+        return await _read_rows(client, graph, target, walk, depths, None, current)
+    return rows, {get: chunk for get, chunk in chunks.items() if has_value(chunk)}
 
 
-def _prefix_of(write_row: Any) -> str:
-    """Return the `GraphKeys.writes` of the checkpoint that a pending write belongs to."""
-    return f"{write_row.key.rsplit('/', 2)[0]}/"
+def _write_skims(graph: GraphKeys, records: list[Any], depths: dict[str, int]) -> list[Skim]:
+    """Return disjoint scans of the ancestors' pending writes, each for the channels it may have.
+
+    Of two writes with the same task and index the first wins, even if it is to another channel.
+    A skim sends all keys of a task or none, because they are a group.
+    """
+    # With the slash, these sort as the keys of their writes do.
+    keys = [f"{record.key}/" for record in records[: max(depths.values())]]
+    if not keys:
+        return []
+    starts = {
+        name: writes_prefix_of(min(keys[:depth])[:-1])
+        for name, depth in sorted(depths.items())
+        if depth
+    }
+    end = writes_prefix_of(max(keys)[:-1])[:-1] + "0"  # "0" follows "/".
+    if not _can_name(list(depths)):
+        return [Skim(Scan(graph.thread, graph.all_writes, after=min(starts.values())), until=end)]
+    return [
+        Skim(
+            Scan(graph.thread, graph.all_writes, after=after),
+            containing=[f'"{name}"'.encode() for name, start in starts.items() if start <= after],
+            until=until,
+        )
+        for after, until in pairwise([*sorted(set(starts.values())), end])
+    ]
+
+
+def _seed_queries(
+    graph: GraphKeys, walk: Ancestors, cached: Rows
+) -> dict[str, list[tuple[Get, int]]]:
+    """Return for each seed the reads of its chunks, and then that of its witness."""
+    queries = {}
+    for name, record in walk.seeds.items():
+        if WHOLE_CHECKPOINT in record.value["values"]:
+            continue
+        layouts.check_layout_field(record.key, record.value)
+        keys = chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
+        commits = [cached[key].commit_ts if key in cached else ALL_VALUES for key in keys]
+        gets = [Get(graph.thread, key, at=record.commit_ts) for key in keys]
+        witness = witness_query(graph, record, record.commit_ts)
+        queries[name] = [*zip(gets, commits, strict=True), witness]
+    return queries if sum(map(len, queries.values())) <= _SEED_QUERIES_MAX else {}
 
 
 async def _seeds(
-    client: AsyncStatehouse, graph: GraphKeys, walk: Ancestors, ahead: _Prefetched, current: Rows
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    walk: Ancestors,
+    prefetched: Mapping[Get, Any],
+    current: Rows,
 ) -> tuple[dict[str, Serialized], dict[Get, Any]]:
     """Read the seeds, except those of unsplit checkpoints. Also return the rows of their chunks.
 
@@ -292,7 +330,7 @@ async def _seeds(
     for name, record in walk.seeds.items():
         if WHOLE_CHECKPOINT in record.value["values"]:
             continue
-        restored_at, prefetched = walk.restored_at[name], ahead.seed_chunks
+        restored_at = walk.restored_at[name]
         try:
             seed = await read_seed(
                 client, graph, record, name, restored_at, cached=current, prefetched=prefetched
@@ -305,62 +343,22 @@ async def _seeds(
 
 
 def _writes_since_seeds(
-    target: Any, walk: Ancestors, rows: dict[str, list[Any]], names: list[str]
+    walk: Ancestors, depths: dict[str, int], rows: list[Any]
 ) -> list[StoredWrite]:
-    """Return the writes to each channel from its seed's checkpoint on, oldest first.
-
-    As on PostgreSQL, a seed is the whole value for as long as the channel keeps its version. No
-    step applied a write that precedes the next version: it may belong to another branch.
-    """
-    unreached = set(walk.seeds)
-    started, writes = set(names).difference(walk.seeds), list[StoredWrite]()
-    for record, child in pairwise([*reversed(walk.records), target]):
-        for name in walk.seeds.keys() - started:
-            seed = walk.seeds[name]
-            if seed.key == record.key:
-                unreached.discard(name)
-            if name not in unreached and not _has_same_version(child, seed, name):
-                started.add(name)
-        own_rows = rows[writes_prefix_of(record.key)]
-        if any(started.intersection(written_channels(row.key, row.value)) for row in own_rows):
-            writes += [write for write in sorted_writes(own_rows) if write.channel in started]
-    return writes
+    """Return the writes that count, oldest first, given rows of the ancestors' pending writes."""
+    by_checkpoint: dict[str, list[Any]] = {}
+    for row in rows:
+        by_checkpoint.setdefault(checkpoint_key_of(row.key), []).append(row)
+    return [
+        write
+        for number, record in reversed(list(enumerate(walk.records)))
+        if record.key in by_checkpoint
+        for write in sorted_writes(by_checkpoint[record.key])
+        if number < depths.get(write.channel, 0)
+    ]
 
 
 def _has_same_version(record: Any, other: Any, channel: str) -> bool:
     """Return whether two records are known to have the same version of a channel."""
     version = record.value.get("channel_versions", {}).get(channel)
     return version is not None and version == other.value.get("channel_versions", {}).get(channel)
-
-
-def _to_cache(
-    graph: GraphKeys,
-    records: list[Any],
-    write_rows: dict[str, list[Any]],
-    seed_chunks: dict[Get, Any],
-    listing: Listing,
-    messages: message_lists.Known,
-) -> DeltaHistory:
-    """Keep the rows that the next load will need, and what it takes to list them.
-
-    `records` has the checkpoint that was loaded, and then its ancestors.
-    """
-    target = records[0]
-    own_writes = graph.writes(target.value["id"])
-    first_key = min([record.key for record in records])
-    writes_after = min([*write_rows, own_writes])
-    # The listing also has the rows of other branches, which the next one will list again.
-    all_records = [row for row in listing.records.values() if row.key >= first_key] + records
-    all_writes = [row for row in listing.writes if row.key > writes_after]
-    all_writes += chain.from_iterable(write_rows.values())
-    rows = filter(has_value, chain(all_records, all_writes, seed_chunks.values()))
-    return DeltaHistory(
-        checkpoint_key=target.key,
-        records_after=first_key[:-1],
-        writes_after=writes_after,
-        record_count=len({row.key for row in all_records if row.key <= target.key}),
-        write_count=len({row.key for row in all_writes if row.key < own_writes}),
-        seed_chunks=tuple(seed_chunks),
-        rows=cached_rows.by_key(rows),
-        messages=messages,
-    )

@@ -10,6 +10,8 @@ from langgraph.checkpoint.base import get_checkpoint_id
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._shared.conditions import contains, field_at
 from statehouse._toolkit.batching import batches, query_bytes
+from statehouse._toolkit.calls import ALL_VALUES, Skim, read_skimmed
+from statehouse._values import layouts
 from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,
     FRAMEWORK,
@@ -42,6 +44,10 @@ from statehouse.integrations.langgraph._saver.tagging import NAME, SORT_KEY_LAG_
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
 _FIRST_BATCH_THREADS_MAX: Final = 16
 _THREADS_PER_BATCH_MAX: Final = 256
+_METADATA: Final = ("metadata", f"values/{LARGE_METADATA}", "id", layouts.FIELD)
+"""What it takes to test a record against a filter."""
+_SKIM_GROWTH: Final = 16
+_SKIMMED_ROWS_MAX: Final = 4096
 
 Position = tuple[str, str]
 """A checkpoint's id and thread. Listings are in descending order of these."""
@@ -67,10 +73,24 @@ class _Listing:
         self._limit = limit
         self._matches: list[tuple[Position, Match]] = []
 
-    @property
-    def matches(self) -> list[Match]:
-        """The result so far, newest first."""
-        return [match for _, match in self._matches]
+    async def matches(self, client: AsyncStatehouse) -> list[Match]:
+        """Return the result, newest first. A filter has seen only a part of each record."""
+        matches = [match for _, match in self._matches]
+        if not self._filter:
+            return matches
+        gets = [Get(graph.thread, record.key) for graph, record in matches]
+        records = []
+        for batch in batches(gets, query_bytes):
+            records += await client.read(*batch)
+        return [
+            (graph, record)
+            for (graph, tested), record in zip(matches, records, strict=True)
+            if record.exists
+            and (
+                record.commit_ts == tested.commit_ts
+                or await self._meets_filter(client, graph.thread, record)
+            )
+        ]
 
     async def search_all_threads(self, client: AsyncStatehouse) -> None:
         """Search the threads that the index selects. See `tagging` for what it guarantees."""
@@ -114,28 +134,37 @@ class _Listing:
         return is_exhaustive
 
     async def search(self, client: AsyncStatehouse, threads: list[str]) -> None:
-        """Search threads. A scan continues with a doubled limit while it can change the page."""
+        """Search threads. A scan continues with a larger limit while it can change the page."""
         scans = [scan for thread in threads for scan in self._scans(thread)]
         while scans:
             unfinished: list[tuple[Scan, int, str]] = []
             for batch in batches(scans, lambda scan: 2 * query_bytes(scan), operations=2):
                 for scan, records in await self._read(client, batch):
-                    for record in records:
-                        await self._add(client, scan.agent_id, record)
+                    await self._add(client, scan, records)
                     if records and len(records) == scan.limit:
                         unfinished.append((scan, len(records), records[-1].key))
             self._matches.sort(key=lambda match: match[0], reverse=True)
             self._matches = self._matches[: self._limit]
             scans = [
-                replace(scan, after=key, limit=2 * count)
+                replace(scan, after=key, limit=self._next_limit(count))
                 for scan, count, key in unfinished
                 if self._fits_in_page((GraphKeys.of_checkpoint("", key)[1], scan.agent_id))
             ]
 
+    def _next_limit(self, count: int) -> int:
+        return (
+            max(min(_SKIM_GROWTH * count, _SKIMMED_ROWS_MAX), count) if self._filter else 2 * count
+        )
+
     async def _read(self, client: AsyncStatehouse, scans: list[Scan]) -> list[tuple[Scan, Any]]:
         """Return each scan with its records. A listing of all threads skips unfinished copies."""
         threads = sorted({scan.agent_id for scan in scans})
-        results = await client.read(*scans, *(Get(thread, NEWEST) for thread in threads))
+        gets = [Get(thread, NEWEST) for thread in threads]
+        if self._filter:
+            queries: list[Get | Skim] = [*(Skim(scan, _METADATA) for scan in scans), *gets]
+            results = await read_skimmed(client, [(query, ALL_VALUES) for query in queries])
+        else:
+            results = await client.read(*scans, *gets)
         newest = dict(zip(threads, results[len(scans) :], strict=True))
         found = []
         for scan, records in zip(scans, results, strict=False):
@@ -161,15 +190,29 @@ class _Listing:
             scan = Scan(thread, graph.checkpoints, self._limit, reverse=True, after=after)
         return [scan] if self._ns is not None else [scan, *_subgraph_scans(thread)]
 
-    async def _add(self, client: AsyncStatehouse, thread: str, record: Any) -> None:
-        graph, checkpoint_id = GraphKeys.of_checkpoint(thread, record.key)
-        if self._requested_id and checkpoint_id != self._requested_id:
-            return
-        if self._before_id and checkpoint_id >= self._before_id:
-            return
-        metadata = await metadata_of(client, self._codec, graph, record) if self._filter else {}
-        if all(contains(field_at(metadata, name), part) for name, part in self._filter.items()):
+    async def _add(self, client: AsyncStatehouse, scan: Scan, records: list[Any]) -> None:
+        """Add the matches among a scan's records. One with a limit has the newest first."""
+        thread, count = scan.agent_id, 0
+        for record in records:
+            if self._filter and not await self._meets_filter(client, thread, record):
+                continue
+            graph, checkpoint_id = GraphKeys.of_checkpoint(thread, record.key)
+            if self._requested_id and checkpoint_id != self._requested_id:
+                continue
+            if self._before_id and checkpoint_id >= self._before_id:
+                continue
             self._matches.append(((checkpoint_id, thread), (graph, record)))
+            count += 1
+            if scan.limit is not None and count == self._limit:
+                return
+
+    async def _meets_filter(self, client: AsyncStatehouse, thread: str, record: Any) -> bool:
+        if LARGE_METADATA in record.value["values"]:
+            graph, _ = GraphKeys.of_checkpoint(thread, record.key)
+            metadata = await metadata_of(client, self._codec, graph, record)
+        else:
+            metadata = without_inherited(self._codec.metadata(record.value["metadata"]))
+        return all(contains(field_at(metadata, name), part) for name, part in self._filter.items())
 
 
 async def metadata_of(
@@ -199,7 +242,7 @@ async def find(
         await listing.search_all_threads(client)
     else:
         await listing.search(client, [thread_agent(thread_id)])
-    return listing.matches
+    return await listing.matches(client)
 
 
 def _subgraph_scans(thread: str) -> list[Scan]:

@@ -1,5 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
+import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -14,7 +15,14 @@ from langgraph.checkpoint.base import (
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import ALL_VALUES, NO_VALUES, read_changed
+from statehouse._toolkit.calls import (
+    ALL_VALUES,
+    NO_VALUES,
+    Skim,
+    Skimmed,
+    read_changed,
+    read_skimmed,
+)
 from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import (
@@ -34,6 +42,7 @@ from statehouse.integrations.langgraph._format.layout import (
     UUID_USERS,
     WHOLE_CHECKPOINT,
     GraphKeys,
+    Lineage,
     Serialized,
     StoredWrite,
     delta_channels,
@@ -43,7 +52,7 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.seeds import seed_commits
 from statehouse.integrations.langgraph._saver import cached_rows
-from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows, lineage_of
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows
 from statehouse.integrations.langgraph._saver.loading.listed_chunks import Listed, SharedChunks
 from statehouse.integrations.langgraph._saver.loading.origins import (
     is_witness,
@@ -87,6 +96,9 @@ class Seed(NamedTuple):
 DECODING_ERRORS: Final = (ValueError, msgspec.DecodeError)
 
 _RAW: Final = RawCodec()
+_decode_lineage: Final = msgspec.json.Decoder(Lineage).decode
+_is_like_uuid: Final = re.compile(r"[0-9a-f-]+").fullmatch
+"""Such an id needs no quoting, and a long walk would flush the cache of `quoted`."""
 
 ANCESTOR_BATCH_SIZE: Final = 100
 """How many records a walk of unknown length reads at a time."""
@@ -94,6 +106,9 @@ ANCESTOR_BATCH_SIZE: Final = 100
 PAGE_ROWS_MAX: Final = 1000
 """The most rows that a load asks for at a time. A busy node throttles a read after 0.2 s of CPU
 time, and needs about half of that for so many rows that it has not verified before."""
+
+_SKIMMED_ROWS_MAX: Final = 10_000
+"""The same for a skim, which the node itself divides into replies."""
 
 AFTER_FAILED_RUN: Final = (
     "Continue from the latest checkpoint. If a run failed with this error, roll it back with"
@@ -491,42 +506,54 @@ async def ancestors(
     expected: int = 0,
     prefetched: Mapping[str, Any] = NO_ROWS,
     *,
-    as_rows: bool = False,
+    members: Sequence[str] = (),
 ) -> Ancestors:
     """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
 
     `expected` is the likely length of the walk. It only limits how far reads look ahead. Without
     a codec, the walk ends at a checkpoint that is stored as a single value. `prefetched` has
-    records that were just read, by key. With `as_rows`, each record that it reads is a `Row`, which
-    is cheaper than a `StateResult`, but has no version for a commit to depend on.
+    records that were just read, by key. With `members`, a record that it reads may have only
+    those fields, and no version for a commit to depend on.
     """
     records: list[Any] = []
     seeds, remaining = dict[str, Any](), set(channels)
-    lineage = lineage_of(record)
-    visited = {lineage.id}
+    lineage = _lineage_of(record)
+    visited, prefix = {lineage.id}, graph.checkpoints
     restored_at: dict[str, list[int]] = {name: [] for name in remaining}
-    while remaining and lineage.parent and lineage.parent not in visited:
-        for name in remaining.intersection(lineage.restored_seeds):
-            restored_at[name].append(record.commit_ts)
-        visited.add(lineage.parent)
-        key = graph.checkpoint(lineage.parent)
+    while remaining and (parent := lineage.parent) and parent not in visited:
+        for name in lineage.restored_seeds:
+            if name in remaining:
+                restored_at[name].append(record.commit_ts)
+        visited.add(parent)
+        key = prefix + parent if _is_like_uuid(parent) else graph.checkpoint(parent)
         if key not in prefetched:
             unread = expected - len(records)
-            prefetched = await read_ancestors(client, graph, key, unread, as_rows=as_rows)
+            if members:
+                found, earlier = await skim_ancestors(client, graph, key, unread, members)
+                prefetched = {**earlier, key: found} if found.exists else earlier
+            else:
+                prefetched = await read_ancestors(client, graph, key, unread)
         if key not in prefetched:
             lost = await _written_before(client, codec, graph, record, remaining)
             return Ancestors(records, seeds, lost, restored_at)
         record = prefetched[key]
         records.append(record)
-        lineage = lineage_of(record)
+        lineage = _lineage_of(record)
         stored = lineage.values
         if WHOLE_CHECKPOINT in stored:
             if codec is None:
                 break
             stored = await unsplit_values(client, codec, graph, record)
-        seeds |= dict.fromkeys(remaining.intersection(stored), record)
-        remaining.difference_update(stored)
+        if not remaining.isdisjoint(stored):
+            seeds |= dict.fromkeys(remaining.intersection(stored), record)
+            remaining.difference_update(stored)
     return Ancestors(records, seeds, set(), restored_at)
+
+
+def _lineage_of(record: Any) -> Lineage:
+    if type(record) is Skimmed and record.data is not None:
+        return _decode_lineage(record.data)
+    return msgspec.convert(record.value, Lineage)
 
 
 async def _written_before(
@@ -541,22 +568,31 @@ async def _written_before(
     return channels.intersection(versions)
 
 
-async def read_ancestors(
-    client: AsyncStatehouse,
-    graph: GraphKeys,
-    key: str,
-    expected: int,
-    at: int | None = None,
-    *,
-    as_rows: bool = False,
-) -> dict[str, Any]:
-    """Read a record and a batch of its likely ancestors, by key. See `ancestors` for options."""
-    limit = min(expected, PAGE_ROWS_MAX) if expected > 0 else ANCESTOR_BATCH_SIZE
+def _earlier_records(graph: GraphKeys, key: str, expected: int, at: int | None = None) -> Scan:
+    """Return the scan of a record's likely ancestors. See `ancestors` for `expected`."""
+    limit = min(expected, _SKIMMED_ROWS_MAX) if expected > 0 else ANCESTOR_BATCH_SIZE
     # Ids increase over time, so most ancestors sort just before this key.
-    earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key, at=at)
-    read = cached_rows.read_rows if as_rows else AsyncStatehouse.read
-    record, others = await read(client, Get(graph.thread, key, at=at), earlier_scan)
+    return Scan(graph.thread, graph.checkpoints, limit, True, after=key, at=at)
+
+
+async def read_ancestors(
+    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int, at: int | None = None
+) -> dict[str, Any]:
+    """Read a record and a batch of its likely ancestors, by key."""
+    scan = _earlier_records(graph, key, min(expected, PAGE_ROWS_MAX), at)
+    record, others = await client.read(Get(graph.thread, key, at=at), scan)
     return {row.key: row for row in (record, *others) if row.exists}
+
+
+async def skim_ancestors(
+    client: AsyncStatehouse, graph: GraphKeys, key: str, expected: int, members: Sequence[str]
+) -> tuple[Any, dict[str, Any]]:
+    """Return the result for a record's key, and some members of its likely ancestors by key."""
+    skim = Skim(_earlier_records(graph, key, expected), members)
+    record, others = await read_skimmed(
+        client, [(Get(graph.thread, key), ALL_VALUES), (skim, ALL_VALUES)]
+    )
+    return record, {row.key: row for row in others}
 
 
 async def versions_and_values(
