@@ -101,8 +101,6 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether `Hello.boot_to_verify` is this process's boot ID."""
     level: int = 0
     """The highest feature level that the accepting node's release supports; 0 if unreported."""
-    accepts_read_links: bool = False
-    """Only for a rolling upgrade: a node of 0.15.0 dials no read link without it."""
 
 
 class ProtocolVersionError(WireError):

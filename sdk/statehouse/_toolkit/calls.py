@@ -16,7 +16,6 @@ from statehouse._client.calls import (
     cluster,
     erasure,
     erasure_progress,
-    forks,
     history,
     labels,
     merging,
@@ -132,12 +131,10 @@ class ClusterTime(NamedTuple):
     trusted: datetime
 
 
-async def cluster_time(client: AsyncStatehouse) -> ClusterTime | None:
-    """Ask the leader for the time. Return None if it runs 0.12 or earlier, which does not tell."""
+async def cluster_time(client: AsyncStatehouse) -> ClusterTime:
+    """Ask the leader for the time."""
     request = requests.resolve(client.namespace, None, None)
     response = await session_of(client).run(reads.read_one, request)
-    if not response.now_us:
-        return None
     epoch = datetime.fromtimestamp(0, UTC)
     return ClusterTime(
         now=epoch + timedelta(microseconds=response.now_us),
@@ -353,15 +350,6 @@ async def live_forks(
         claims=scope_of(client).write_claims(),
     )
     return await session_of(client).run(erasure.live_forks, request)
-
-
-async def fork_unless_written(
-    client: AsyncStatehouse, agent_id: str, new_agent_id: str, key: str, *, since: int, actor: str
-) -> None:
-    """Like one attempt of `client.fork`. Raises ConflictError if `key` changed after `since`."""
-    tx = scope_of(client).transaction({"actor": actor})
-    tx.require(agent_id, key, unchanged_since=since)
-    await session_of(client).run(forks.fork, tx, agent_id, new_agent_id, None)
 
 
 async def detach(client: AsyncStatehouse, work: AsyncCleanup) -> None:

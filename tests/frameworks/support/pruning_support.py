@@ -2,7 +2,6 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from dataclasses import replace
 
 from statehouse._shared.erasure_export import AFTER_REWRITE
@@ -75,17 +74,16 @@ class SteppedPrune:
         self._result.result()
 
 
-def old_erasing_prune(client, thread, *, around_deletion=nullcontext):
+def old_erasing_prune(client, thread):
     """Prune as 0.13.0 did with `erase_on_delete`: rewrite the rest, and erase all that is older.
 
-    Its data remains, and it may still run beside a newer client. `around_deletion` is entered
-    after it has deleted the `NEWEST` keys, for the commit that deletes the chunks.
+    The data that it has left must stay readable.
     """
     StatehouseSaver(client).prune([thread])
     start = client.head().commit_ts + 1
     for key in client.list_keys(thread, prefix=layout.NEWEST):
         client.delete(thread, key)
-    with around_deletion(), client.begin_transaction(reason=AFTER_REWRITE) as tx:
+    with client.begin_transaction(reason=AFTER_REWRITE) as tx:
         for row in client.scan_prefix(thread, layout.THREAD_KEYS):
             if row.key.startswith(layout.CHANNELS) and row.commit_ts < start:
                 tx.delete(thread, row.key)

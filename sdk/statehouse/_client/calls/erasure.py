@@ -201,8 +201,7 @@ async def _check_all_names(session: Session, request: ErasureRequest, preview: _
 
 
 def _check_names(request: ErasureRequest, reach: wire.ErasureReach) -> None:
-    # A node of 0.15.0, during a rolling upgrade, lists only the first keys.
-    partial_names.check(reach.agent_id, request.change.prefix, [reach.partial_name, *reach.keys])
+    partial_names.check(reach.agent_id, request.change.prefix, [reach.partial_name])
 
 
 def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.ErasureReach]:

@@ -10,7 +10,6 @@ from statehouse._client.calls import reads
 from statehouse._client.session.methods import is_stale
 from statehouse._client.session.session import Session
 from statehouse._client.wire import decode
-from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import StateResult
 
 
@@ -47,29 +46,7 @@ async def records_with_ttls(
     async with aclosing(stream):
         async for (response,) in stream:
             records, served_at = response.records, response.served_at
-            if response.has_ttls:
-                ttls = reads.ttls_of(records)
-            else:
-                ttls = await _read_ttls(session, request, [record.key for record in records])
+            ttls = reads.ttls_of(records)
             yield [
                 (decode.result_of(record, served_at), ttls.get(record.key)) for record in records
             ]
-
-
-async def _read_ttls(
-    session: Session, scan: state.ScanRequest, keys: list[str]
-) -> dict[str, timedelta]:
-    """Read the TTLs that a node of 0.15.0 has left out."""
-    ttls: dict[str, timedelta] = {}
-    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
-        request = state.GetManyRequest(
-            namespace=scan.namespace,
-            agent_id=scan.agent_id,
-            keys=keys[start : start + GET_MANY_KEYS_MAX],
-            at=scan.at,
-            consistency=scan.consistency,
-            preview_bytes=0,
-            with_ttl=True,
-        )
-        ttls |= await reads.get_ttls(session, request)
-    return ttls

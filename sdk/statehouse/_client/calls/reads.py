@@ -152,8 +152,7 @@ async def deleted_threads(
 ) -> list[DeletedThread]:
     """Return the result of a request with `deleted_before_us`."""
     agents = [agent for response in await session.collect(request) for agent in response.agents]
-    # A node of 0.15.0, during a rolling upgrade, ignores that field and lists every agent.
-    return [attributes.deleted_thread(agent) for agent in agents if agent.deleted_at]
+    return list(map(attributes.deleted_thread, agents))
 
 
 async def count_agents(session: Session, request: state.FindAgentsRequest) -> int:

@@ -87,8 +87,6 @@ class _ReplayPosition:
         context = {"with_reads": request.with_reads, "with_before": request.with_before}
         has_context = any(context.values())
         for event in events:
-            if request.operations_max:
-                _abridge(event, request.operations_max)
             decoded = event_of(event, namespace, agent_id, with_proof)
             if has_context:
                 decode.add_context(decoded, event, **context)
@@ -103,12 +101,6 @@ class _ReplayPosition:
         # the range is in the future. If it starts at a time, the client cannot recognize that.
         is_in_range = served_at >= max(request.start.commit_ts, 1)
         return is_in_range and not request.start.time_us
-
-
-def _abridge(event: state.Event, operations_max: int) -> None:
-    """Omit the operations that a node of 0.15.0 has sent in spite of the limit."""
-    event.omitted_count += len(event.operations[operations_max:])
-    del event.operations[operations_max:]
 
 
 def start_now(request: state.ReplayRequest, timeout_s: float) -> WatchStart:

@@ -47,30 +47,12 @@ async def _try_change(
     begin: Callable[[], BaseTransaction],
     change: RuleChange,
 ) -> int:
-    async def commit(*conditions: bytes) -> int:
-        tx = begin()
-        tx._buffer_system_change("", change)
-        for condition in conditions:
-            tx._require(condition)
-        return await committed(session, tx, "the retention rule", "it is safe to retry")
-
-    try:
-        response = await reads.read_one(session, listing)
-    except errors.PermissionDeniedError:
-        if change.deleted:
-            raise
-        # A node of 0.15 shows the rules only to readers. A later one denies this commit too.
-        return await commit()
+    response = await reads.read_one(session, listing)
     _check_change(list(decode.from_wire(response.rules)), change)
-    try:
-        return await commit(
-            commits.expects_rules_unchanged_since(listing.namespace, response.served_at)
-        )
-    except errors.InvalidRequestError as error:
-        is_condition_unknown = "preconditions[0].agent_id is empty" in str(error)
-        if not is_condition_unknown:
-            raise
-    return await commit()  # The leader still runs 0.15.
+    tx = begin()
+    tx._buffer_system_change("", change)
+    tx._require(commits.expects_rules_unchanged_since(listing.namespace, response.served_at))
+    return await committed(session, tx, "the retention rule", "it is safe to retry")
 
 
 def _check_change(stored: list[RetentionRule], change: RuleChange) -> None:

@@ -64,9 +64,7 @@ def single_rows(response: Any) -> Iterator[Any]:
     """Split a message of a long stream, to hold one row's values at a time."""
     if isinstance(response, state.ScanResponse) and response.records:
         for record in response.records:
-            yield state.ScanResponse(
-                records=[record], served_at=response.served_at, has_ttls=response.has_ttls
-            )
+            yield state.ScanResponse(records=[record], served_at=response.served_at)
     elif isinstance(response, history.VersionsResponse) and response.versions:
         for version in response.versions:
             yield history.VersionsResponse(versions=[version], served_at=response.served_at)

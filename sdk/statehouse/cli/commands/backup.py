@@ -418,8 +418,8 @@ class BackupJob:
         from statehouse._toolkit.calls import cluster_time
         from statehouse._toolkit.views import inline_view, run_inline
 
-        if clock := run_inline(cluster_time(inline_view(self._client))):
-            self._taken_at_us = min(self._taken_at_us, round(clock.now.timestamp() * 1e6))
+        clock = run_inline(cluster_time(inline_view(self._client)))
+        self._taken_at_us = min(self._taken_at_us, round(clock.now.timestamp() * 1e6))
 
     def _add_tables(self, tables: Iterable[StoredFile]) -> None:
         self._tables |= {table.fingerprint: table for table in tables if table.fingerprint}

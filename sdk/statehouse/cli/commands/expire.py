@@ -171,19 +171,11 @@ def _filter(where: tuple[str, ...]) -> ThreadFilter:
 
 def _read_time(settings: Settings) -> "ClusterTime":
     """Return the cluster's time, and warn if it or this host's may be wrong."""
-    from statehouse._toolkit.calls import ClusterTime, cluster_time
+    from statehouse._toolkit.calls import cluster_time
     from statehouse._toolkit.views import inline_view, run_inline
 
     time = run_inline(cluster_time(inline_view(settings.client)))
     host_now = datetime.now(UTC)
-    if time is None:
-        # The earlier of the two lies in the future only if both this host and the leader are ahead.
-        last_commit_at = settings.client.head().committed_at or host_now
-        output.note(
-            "Warning: the leader runs 0.12 or earlier, which does not report its time. Until you"
-            " upgrade it, idleness is counted only up to the last commit"
-        )
-        return ClusterTime(host_now, min(host_now, last_commit_at))
     if abs(host_now - time.now) > _CLOCK_DIFFERENCE_MAX:
         output.note(
             f"Warning: this host's clock says {format_ts(host_now)}, and the cluster's says"

@@ -234,8 +234,6 @@ class _Cursor:
             fields = json.loads(urlsafe_b64decode(text))
         except (TypeError, ValueError, RecursionError):
             fields = None
-        if isinstance(fields, list) and len(fields) == 3:  # 0.15.0 had no `read_at`.
-            fields.append(fields[-1])
         match fields:
             case [None | str() as batch, str(position), int(commit_ts), int(read_at)]:
                 if read_at >= 0 and (batch is None or batch.isprintable()):

@@ -25,7 +25,6 @@ from statehouse_server.node import clock_jumps, retention
 
 from statehouse import Statehouse, ThreadDeletedError
 from tests.frameworks.support.conversation_data import CHANNELS
-from tests.frameworks.support.pruning_support import old_erasing_prune
 from tests.helpers import markdown
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.selection import extended
@@ -158,7 +157,7 @@ def test_a_new_conversation_does_not_let_the_old_run_back_in(client, durability,
 
 
 @pytest.mark.parametrize("durability", SAMPLED_DURABILITIES)
-@pytest.mark.parametrize("action", ["prune", "old erasing prune", "copy", "other thread"])
+@pytest.mark.parametrize("action", ["prune", "copy", "other thread"])
 def test_other_operations_do_not_stop_a_run(client, durability, action):
     bot = Bot(client)
     bot.say("Hello")
@@ -166,7 +165,6 @@ def test_other_operations_do_not_stop_a_run(client, durability, action):
         bot.saver.copy_thread("t", "other")
     bot.meanwhile = {
         "prune": lambda: StatehouseSaver(client).prune(["t"]),
-        "old erasing prune": lambda: old_erasing_prune(client, "t"),
         "copy": lambda: bot.saver.copy_thread("t", "other"),
         "other thread": lambda: REMOVALS["forget"](client, "other"),
     }[action]
@@ -323,18 +321,14 @@ def test_a_worker_that_a_forgotten_customers_node_started_serves_the_others(clie
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("erases", [False, True])
 @pytest.mark.parametrize("durability", ["sync", "exit"])
-def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, durability, erases):
+def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, durability):
     bot = Bot(client)
     bot.say("Hello")
 
     def overtake_and_prune():
         Context().run(bot.say, "Second")
-        if erases:
-            old_erasing_prune(client, "t")
-        else:
-            StatehouseSaver(client).prune(["t"])
+        StatehouseSaver(client).prune(["t"])
 
     bot.meanwhile = overtake_and_prune
     bot.say("First", durability, "one step")

@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from statehouse._toolkit import calls
 from statehouse._toolkit.calls import ClusterTime
 from statehouse.cli.commands import expire as command
 from statehouse.conversations import find_threads, tag_thread
@@ -172,12 +171,6 @@ def test_a_host_whose_clock_is_ahead_expires_no_active_thread(ctl, client, monke
     next_year = datetime.now(UTC) + timedelta(days=365)
     monkeypatch.setattr(command, "datetime", SimpleNamespace(now=lambda _: next_year))
     assert "this host's clock says" in ctl("expire", "--idle", "1h", "--yes").err
-
-    async def time_of_an_older_release(_client):
-        return None
-
-    monkeypatch.setattr(calls, "cluster_time", time_of_an_older_release)
-    assert "only up to the last commit" in ctl("expire", "--idle", "1h", "--yes").err
     assert listed(client) == ["active"]
 
 

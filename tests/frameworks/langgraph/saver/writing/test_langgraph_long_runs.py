@@ -22,7 +22,6 @@ from statehouse import TooLargeError
 from tests.frameworks.support.expiry_support import config_of, retention_runner
 from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.official_databases import Target
-from tests.frameworks.support.pruning_support import old_erasing_prune
 
 MIB = 1 << 20
 PAGE_BYTES = 40_000
@@ -211,29 +210,6 @@ def test_checkpoints_are_read_without_the_snapshot_of_an_ancestor(
         assert target.import_()[0] == 0
     # The export also checks once that the later checkpoints can be rebuilt.
     assert [len(listing), len(export), len(import_)] == [1, 2, 1]
-
-
-@both_kinds
-def test_a_run_does_not_reuse_chunks_that_a_prune_of_0_8_0_erases(statehouse, monkeypatch, kind):
-    # As if the list were too large to be stored again.
-    monkeypatch.setattr(branching, "UPLOAD_BYTES_MAX", 0)
-
-    @contextmanager
-    def during_a_run():
-        run = graph.stream({"log": pages([2])}, THREAD, stream_mode="updates", durability="sync")
-        next(run)
-        yield
-        list(run)
-
-    def write(state):
-        return {"log": pages([len(state["log"])])}
-
-    builder = StateGraph(kind).add_sequence([("wait", lambda _: None), write])
-    graph = builder.add_edge(START, "wait").compile(checkpointer=StatehouseSaver(statehouse))
-    graph.invoke({"log": pages([0])}, THREAD)
-    graph_of(kind, graph.checkpointer).invoke({}, THREAD)
-    old_erasing_prune(statehouse, "t", around_deletion=during_a_run)
-    assert graph.get_state(THREAD).values["log"] == pages(range(4))
 
 
 @both_kinds

@@ -8,7 +8,7 @@ already have the right bytes, provided that they do not change before the commit
 from collections.abc import Mapping
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, Get, Scan
+from statehouse import AsyncStatehouse, Scan
 from statehouse._toolkit.batching import OPERATIONS_MAX
 from statehouse.integrations.langgraph._format.chunks import (
     Layout,
@@ -17,7 +17,6 @@ from statehouse.integrations.langgraph._format.chunks import (
     leading_rows,
 )
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Serialized
-from statehouse.limits import UPLOAD_BYTES_MAX
 
 REUSED_BYTES_MIN: Final = 64 * 1024
 """A smaller value is written again, which spares a chat the read."""
@@ -35,12 +34,7 @@ async def read_reusable(
     if not names:
         return {}, []
     scans = [Scan(graph.thread, f"{graph.channel(name)}/") for name in names]
-    newest, *results = await client.read(Get(graph.thread, graph.newest), *scans)
-    total_bytes = sum(len(value.data) for value in values.values())
-    if not newest.exists and total_bytes < UPLOAD_BYTES_MAX // 2:
-        # An erasing `prune` up to 0.13.0 deletes that key first, and the chunks next. So values
-        # that easily fit in one transaction are stored again.
-        return {}, []
+    results = await client.read(*scans)
     layouts, all_rows = {}, list[Any]()
     for name, found in zip(names, results, strict=True):
         rows = leading_rows(graph.channel(name), {row.key: row for row in found})

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.fence import Fences
-from statehouse.integrations.langgraph._format.chunks import is_delta_snapshot, split
+from statehouse.integrations.langgraph._format.chunks import split
 from statehouse.integrations.langgraph._format.layout import (
     DELETIONS,
     RESTORED_SEEDS,
@@ -32,7 +32,6 @@ from statehouse.integrations.langgraph._saver.records import pack_records
 from statehouse.integrations.langgraph._saver.transcripts import Append
 from statehouse.integrations.langgraph._saver.writing import step_size
 from statehouse.integrations.langgraph._saver.writing.base import Base, StoredValues
-from statehouse.integrations.langgraph._saver.writing.branching import REUSED_BYTES_MIN
 from statehouse.integrations.langgraph._saver.writing.current import Seeds
 from statehouse.integrations.langgraph._saver.writing.draft import Draft
 
@@ -134,7 +133,7 @@ def plan(graph: GraphKeys, base: Base, draft: Draft) -> Plan:
     is_known, has_parent = base.state is not None, new.parent_id is not None
     conditions = list(_conditions_of_reads(base, reused))
     if is_known:
-        conditions += _conditions_of_state(graph, state, retained, new.deltas, written=chunks)
+        conditions.append(Condition(graph.newest, state.version, state.current_at))
     return Plan(
         graph=graph,
         fences=base.guards.fences,
@@ -239,32 +238,3 @@ def _conditions_of_reads(base: Base, reused_keys: set[str]) -> Iterator[Conditio
     if base.guards.ancestors_read_at:
         # There may be thousands of ancestors, so one condition stands for them all.
         yield Condition(DELETIONS, unchanged_since=base.guards.ancestors_read_at)
-
-
-def _conditions_of_state(
-    graph: GraphKeys,
-    state: GraphState,
-    channels: StoredChannels,
-    deltas: set[str],
-    written: Mapping[str, bytes],
-) -> Iterator[Condition]:
-    """Yield the conditions that fail if a graph has changed since a cached state."""
-    yield Condition(graph.newest, version=state.version, unchanged_since=state.current_at)
-    for key in sorted(_guarded_chunks(graph, channels, deltas).difference(written)):
-        yield Condition(key, unchanged_since=state.current_at)
-
-
-def _guarded_chunks(graph: GraphKeys, channels: StoredChannels, deltas: set[str]) -> set[str]:
-    """Return the chunks that show whether an erasing `prune` of 0.8.0 has deleted a value.
-
-    That prune deletes `GraphKeys.newest`, and then the chunks, oldest first. It expects a run that
-    commits in between to store everything again, but snapshots and large values reuse their chunks.
-    A value's oldest chunk is its first, or its second if `split` took the header out of the first.
-    """
-    keys = set[str]()
-    for name, (_, layout) in channels.items():
-        is_snapshot = name in deltas or is_delta_snapshot(layout.kind, layout.header)
-        size_bytes = len(layout.header) + sum(chunk.size_bytes for chunk in layout.chunks)
-        if is_snapshot or size_bytes >= REUSED_BYTES_MIN:
-            keys.update(layout.keys(graph.channel(name))[:2])
-    return keys
