@@ -314,6 +314,10 @@ async def read_requests(
         NotFoundError: No step was given, and there is no such thread.
     """
     agent_id = thread_agent(thread_id)
+    if serde is not None:  # Without one, LangGraph need not be installed.
+        from statehouse.integrations.langgraph._format.default_serde import with_safe_default
+
+        serde = with_safe_default(serde)
 
     async def requests_of(step: Step) -> list[ModelRequest]:
         record = await read_step_record(client, agent_id, step, serde=serde)

@@ -11,6 +11,7 @@ from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, i
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations._base.recorded_requests import concerns_only_requests
+from statehouse.integrations.langgraph._format.default_serde import with_safe_default
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.integrations.langgraph._transfer.exporter.comparison import Differences, compare
 from statehouse.integrations.langgraph._transfer.exporter.items import copy_items
@@ -38,6 +39,7 @@ async def export(
 
     Without `replace`, nothing is written if the database has other data for any of them.
     """
+    serde = with_safe_default(serde)
     started_at = (await client.head()).commit_ts
     # This fails for a user who may read only some agents, from whom a list would hide the others.
     async for _ in client.replay(last=1, preview_bytes=0):
