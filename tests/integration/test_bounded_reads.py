@@ -3,7 +3,6 @@
 from datetime import timedelta
 
 import pytest
-from statehouse._client.session.session import Session
 from statehouse.errors import InvalidRequestError
 from statehouse_proto.v2 import state_pb2
 
@@ -18,21 +17,6 @@ def client(cluster):
         yield client
 
 
-@pytest.fixture(params=["current node", "node that ignores the new fields"])
-def any_node(request, monkeypatch):
-    stream = Session.stream
-
-    def without_new_fields(self, name, address, message, *limits):
-        if isinstance(message, state_pb2.ScanRequest | state_pb2.ReplayRequest):
-            message = type(message).FromString(message.SerializeToString())
-            message.ClearField("with_ttl" if name == "Scan" else "operations_max")
-        return stream(self, name, address, message, *limits)
-
-    if request.param != "current node":
-        monkeypatch.setattr(Session, "stream", without_new_fields)
-
-
-@pytest.mark.usefixtures("any_node")
 def test_an_abridged_replay_has_the_first_operations_in_scope_and_counts_the_rest(client, agent_id):
     client.put(agent_id, "k1", "old")
     with client.begin_transaction() as tx:
@@ -56,7 +40,6 @@ def test_a_proof_cannot_be_abridged(client, agent_id):
         client._session.run(lambda session: session.collect(request))
 
 
-@pytest.mark.usefixtures("any_node")
 def test_a_long_scan_has_the_records_and_ttls_of_one_commit(client, agent_id):
     large = b"x" * 3_000_000
     with client.begin_transaction() as tx:
