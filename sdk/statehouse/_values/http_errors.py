@@ -4,6 +4,9 @@ Their messages quote paths, queries, headers and bodies, any of which can be a c
 stored error stays in history. So such a message is never stored. A summary stands for it: the
 class, the method, the scheme and host, and the status. An application's own error keeps its text,
 and the summary replaces only what it quotes of an HTTP error that led to it, or of that URL.
+
+A thread also stores no password or query of any other URL. An effect does, because its failure is
+raised again from the stored text, and a program may need a link in it.
 """
 
 import json
@@ -48,6 +51,17 @@ _URL: Final = re.compile(
     """,
     re.VERBOSE,
 )
+_QUERY: Final = re.compile(
+    r"""
+    (?P<address> :// [^\s"?]* \? | / [^\s"?]* \? (?=[\w%.\[\]-]+=) )
+    (?P<query>
+        (?: (?!\\n) [^\s"] )
+        (?: (?!\\n) [^\s"] | (?:[ ][^\s"&]+){1,20} &[\w%.-]+= )*   # It may have spaces.
+    )
+    | / [^\s"?]*   # Skip a path, to stay linear.
+    """,
+    re.VERBOSE,
+)
 _ADDRESS: Final = re.compile(
     r"(?P<scheme>[^/]*://)? (?:[^/]*@)? (?P<host>[^/:]*) (?P<port>[^/]*) (?P<path>[\w/%.:~@-]*)",
     re.VERBOSE,
@@ -58,22 +72,34 @@ _CLOSING_PUNCTUATION: Final = "\\'),.>:;]"
 
 
 def safe_str(error: BaseException) -> str:
-    """Return what to store for `str(error)`."""
+    """Return what an effect stores for `str(error)`."""
     return safe_details(error) if is_http_error(error) else _without_quotes(str(error), error)
 
 
 def safe_repr(error: BaseException) -> str:
-    """Return what to store for `repr(error)`."""
+    """Return what a thread stores for `repr(error)`."""
     if not is_http_error(error):
-        return _without_quotes(repr(error), error)
+        return _without_queries(_without_quotes(repr(error), error))
     details = safe_details(error)
     return f"{type(error).__name__}({details and repr(details)})"
 
 
 def without_failed_urls(text: str, error: BaseException) -> str:
-    """Return a text with summaries in place of the URLs of the requests that led to an error."""
+    """Return a thread's text with summaries for the URLs that led to an error, and no queries."""
     causes = _http_causes(error)
-    return _FailedUrls(causes).replace(text) if causes else text
+    return _without_queries(_FailedUrls(causes).replace(text) if causes else text)
+
+
+def _without_queries(text: str) -> str:
+    """Redact the user, password and query of every URL: nothing tells which of them is a key."""
+
+    def redacted(match: re.Match[str]) -> str:
+        query = (match["query"] or "").rstrip(_CLOSING_PUNCTUATION)
+        if not query:
+            return match[0]
+        return f"{match['address']}<redacted>{match['query'].removeprefix(query)}"
+
+    return _QUERY.sub(redacted, _USER_AND_PASSWORD.sub("<redacted>", text))
 
 
 def _without_quotes(text: str, error: BaseException) -> str:

@@ -26,6 +26,11 @@ const FINAL_URL = new RegExp(`(${BEFORE_URL})(.+)`, "s");
 const QUOTED_HEADER = /(Headers\.\w+: ).*?( is an invalid header (?:name|value)|$)/gs;
 const NODE_FETCH_HEADER = /^.*( is not a legal HTTP header (?:name|value))/s;
 const URL_IN_TEXT = /:\/\/|^[^/?]*\/[^?]*\?./;
+const USER_AND_PASSWORD = /(?<=:\/\/)[^\s/?"]+(?=@)/g;
+/** A query may have been rejected for its spaces. The last case skips a path, to stay linear. */
+const QUERY =
+  /(:\/\/[^\s"?]*\?|\/[^\s"?]*\?(?=[\w%.[\]-]+=))([^\s"]+(?:(?: [^\s"&]+){1,20}&[\w%.-]+=[^\s"]*)*)|\/[^\s"?]*/g;
+const CLOSING_PUNCTUATION = /['),.>:;\]]{0,8}$/;
 
 const ORIGIN =
   /\b((?:http|ws)s?:\/\/)(?:[^\s/?"]*@)?((?:[\w.-]+|\[[\da-f:.]+\])(?::\d+)?)(?![\w:@.-])/i;
@@ -36,7 +41,7 @@ const STATUS = /\b(?:status|response)(?: code)? ([1-5]\d\d)\b/i;
 export function storableError(error: unknown): unknown {
   const { name, message } = (error ?? {}) as Record<string, unknown>;
   if (typeof message !== "string") return error;
-  const safe = safeMessage(String(name), message);
+  const safe = withoutQueries(safeMessage(String(name), message));
   return safe === message ? error : { ...(error as object), name, message: safe };
 }
 
@@ -48,6 +53,16 @@ function safeMessage(name: string, message: string): string {
     .replace(NODE_FETCH_HEADER, `${REDACTED}$1`)
     .replace(FINAL_URL, withOriginOnly)
     .replace(/[^\s"]+/g, (word) => (URL_IN_TEXT.test(word) ? originOf(word) || REDACTED : word));
+}
+
+/** Redact the user, password and query of every URL: nothing tells which of them is a key. */
+function withoutQueries(message: string): string {
+  return message
+    .replace(USER_AND_PASSWORD, REDACTED)
+    .replace(QUERY, (text, address?: string, query = "") => {
+      const closing = CLOSING_PUNCTUATION.exec(query)?.[0] ?? "";
+      return closing === query ? text : `${address}${REDACTED}${closing}`;
+    });
 }
 
 /** Return as much as the message has of a text such as `POST https://bank.example, status 503`. */

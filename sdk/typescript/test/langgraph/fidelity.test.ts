@@ -142,7 +142,11 @@ test.each([
   expect(await storedMessage(() => Promise.reject(error))).toBe(stored);
 });
 
-test("a link in the application's own error is kept", async () => {
-  const message = "see https://shop.example/orders?key=s3cret";
-  expect(await storedMessage(() => Promise.reject(new Error(message)))).toBe(message);
+test("the application's own error keeps its links, without their passwords and queries", async () => {
+  const messageWith = (user: string, query: string) =>
+    `Why? See (https://shop.example/orders?${query}),\n/send?${query} of AT&T or pg://${user}@db/a. And/or? ^/a/?$`;
+  const error = new Error(messageWith("ada:s3cret", "text=it's a b&key=s3cret"));
+  expect(await storedMessage(() => Promise.reject(error))).toBe(
+    messageWith("<redacted>", "<redacted>"),
+  );
 });

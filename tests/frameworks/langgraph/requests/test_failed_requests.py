@@ -194,6 +194,30 @@ def is_stored(client, text):
     return any(page.matches for page in client.find_text(text, history=True))
 
 
+@pytest.mark.parametrize("query", [KEY, f"key={KEY}", f"text=it's a b&key={KEY}&é=1"])
+def test_a_threads_error_keeps_its_links_without_their_passwords_and_queries(query):
+    def error_with(user, query):
+        return RuntimeError(
+            f'Why? "See" (https://sms.example/send?{query}),\nwss://a?{query} of AT&T or'
+            f" pg://{user}@db/a. And/or? ^/a/?$ https://help.example/#51 ada@example.com"
+        )
+
+    stored = safe_repr(error_with(f"ada:{KEY}", query))
+    assert stored == repr(error_with("<redacted>", "<redacted>"))
+
+
+def test_a_url_that_no_http_error_explains_is_stored_without_its_query(statehouse):
+    def fail(_):
+        raise RuntimeError("no SMS from sms.example/send?key=madeupkey4f9c2b7e")
+
+    with StatehouseSaver(statehouse, record_requests=True) as saver:
+        error = error_of(graph_of(fail, saver).invoke, {"messages": ["Hi"]}, config_of())
+    assert KEY in str(error)
+    assert is_stored(statehouse, "no SMS from sms.example/send?<redacted>")
+    assert is_stored(statehouse, "Traceback")
+    assert not any(is_stored(statehouse, marker) for marker in MARKERS)
+
+
 @pytest.mark.parametrize("send", LIBRARIES)
 @pytest.mark.parametrize("caller", ["effect", "async effect", "invoke", "ainvoke"])
 def test_only_the_summary_is_stored(statehouse, origins, send, caller):
