@@ -168,7 +168,10 @@ def test_a_call_in_place_of_a_recorded_request_does_not_run(statehouse, tmp_path
 
     marker = tmp_path / "ran"
     planting = PlantingSerializer(call(0, "os", "mkdir", str(marker)))
-    say(bot(StatehouseSaver(statehouse, serde=planting, record_requests=True), scripted([])), "Hello")
+    say(
+        bot(StatehouseSaver(statehouse, serde=planting, record_requests=True), scripted([])),
+        "Hello",
+    )
     with pytest.raises(LostValueError):
         read_requests(statehouse, "t", serde=EncryptedSerializer(Reversal()))
     assert not marker.exists()
