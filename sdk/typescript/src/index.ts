@@ -19,6 +19,7 @@ export {
   type Written,
 } from "./errors.js";
 export type { Json } from "./json.js";
+export type { Lease } from "./lease.js";
 export type { Listing } from "./listing.js";
 export type {
   ConversationOptions,

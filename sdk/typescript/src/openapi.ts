@@ -996,7 +996,7 @@ export interface components {
          * @description `reads` and `read_set` both appear in `explain` and `impact`. Only `read_set` is checked.
          */
         CommitRequest: {
-            operations: (components["schemas"]["Put"] | components["schemas"]["Create"] | components["schemas"]["Append"] | components["schemas"]["Increment"] | components["schemas"]["Delete"] | components["schemas"]["SetAttributes"] | components["schemas"]["Label"])[];
+            operations: (components["schemas"]["Put"] | components["schemas"]["Create"] | components["schemas"]["Append"] | components["schemas"]["Increment"] | components["schemas"]["Delete"] | components["schemas"]["SetAttributes"] | components["schemas"]["Label"] | components["schemas"]["AcquireLease"] | components["schemas"]["RenewLease"] | components["schemas"]["ReleaseLease"])[];
             /** @default [] */
             preconditions?: components["schemas"]["Precondition"][];
             /** @default [] */
@@ -1120,6 +1120,41 @@ export interface components {
             /** @default null */
             at?: number | null;
             agent_id: string;
+        };
+        /**
+         * AcquireLease
+         * @description Take a named lock for `ttl` seconds, or fail with `LeaseHeld`. Its token is the commit_ts.
+         */
+        AcquireLease: {
+            /** @enum {unknown} */
+            op: "acquire_lease";
+            name: string;
+            holder: string;
+            /** @default 10 */
+            ttl?: number;
+            agent_id: string;
+        };
+        /**
+         * RenewLease
+         * @description Start a lease's `ttl` again, or fail with `LeaseLost`. It must be the only operation.
+         */
+        RenewLease: {
+            /** @enum {unknown} */
+            op: "renew_lease";
+            agent_id: string;
+            name: string;
+            token: number;
+        };
+        /**
+         * ReleaseLease
+         * @description Release a lease, or fail with `LeaseLost`.
+         */
+        ReleaseLease: {
+            /** @enum {unknown} */
+            op: "release_lease";
+            agent_id: string;
+            name: string;
+            token: number;
         };
         /**
          * Precondition
@@ -1662,8 +1697,8 @@ export interface components {
          * ResumePoint
          * @description Where to fork a conversation so that its framework can continue it.
          *
-         *     Call `client.fork(agent_id, point.agent_id(name), at=point.commit_ts)`, then run
-         *     `point.code(name)`.
+         *     `conversations.fork` uses it. A plain `client.fork` at `commit_ts` may also have results of
+         *     later steps, which only `code` leaves behind.
          *
          *     Attributes:
          *         commit_ts: The commit to fork at.
@@ -1673,8 +1708,8 @@ export interface components {
          *         escapes_name: Whether the integration percent-encodes the name in the agent's name.
          *         requires_uuid: Whether the framework only resumes sessions that are named by a UUID. Any
          *             other name is then replaced with a UUID that is derived from it.
-         *         check_parts: The code before and after the fork's agent that comes first. It raises if the
-         *             fork has changed, so that running the code again repeats nothing.
+         *         check_parts: The code before and after the fork's agent that comes first. It locks the
+         *             fork, and raises if that has changed, so that running the code again repeats nothing.
          */
         ResumePoint: {
             commit_ts: number;

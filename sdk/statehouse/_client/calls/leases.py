@@ -35,6 +35,23 @@ _CLEANUP_POLL_S: Final = 0.01
 _LEASE_LOST_ERRORS: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
+def add_acquisition(tx: BaseTransaction, lease: HeldLease) -> None:
+    """Make a transaction acquire a lease, or fail if that is held."""
+    change = LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
+    tx._buffer_system_change(lease.agent_id, change)
+
+
+def add_renewal(tx: BaseTransaction, lease: HeldLease, token: int) -> None:
+    """Make an empty transaction renew the lease that was acquired at the commit `token`."""
+    tx._operations.append(commits.renewal(lease, token))
+
+
+def add_release(tx: BaseTransaction, lease: HeldLease) -> None:
+    """Make a transaction release a lease, or fail if that was lost."""
+    tx._require(commits.expects_lease(lease))
+    tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
+
+
 async def acquire(
     session: Session,
     lease: HeldLease,
@@ -58,9 +75,7 @@ async def acquire(
         tx = together_with or _transaction(lease, claims)
         tx._begins_under = lease
         is_alone, together_with = together_with is None, None
-        tx._buffer_system_change(
-            lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
-        )
+        add_acquisition(tx, lease)
         try:
             advice = "wait until it expires"
             lease._set_held(await committed(session, tx, f"acquiring {lease}", advice), sent_s)
@@ -130,7 +145,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     sent_s = time.monotonic()
     tx = _transaction(lease)
     tx._skips_queue = True
-    tx._operations.append(commits.renewal(lease, token))
+    add_renewal(tx, lease, token)
     try:
         await committed(session, tx, f"renewing {lease}", "renew it again")
     except _LEASE_LOST_ERRORS as error:
@@ -181,8 +196,7 @@ class Release:
         self._stop_renewing = stop_renewing
         self._tx = _transaction(lease)
         self._tx._commit_attempted = True  # Nobody need be warned if it is dropped unsent.
-        self._tx._require(commits.expects_lease(lease))
-        self._tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
+        add_release(self._tx, lease)
 
     async def run(self, session: Session) -> None:
         """Release the lease. If the cluster is unavailable, the lease is left to expire."""
