@@ -19,6 +19,7 @@ from statehouse.conversations._decoding.sessions import Entry, SessionDecoder
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import tag_thread
 from statehouse.conversations._settings.answer_tools import set_answer_tools
+from statehouse.conversations._threads.forking import ConversationFork, fork
 from statehouse.conversations._threads.reading import decode_commits, list_paths, read
 from statehouse.conversations._threads.runs import RunSummary, ToolUse, find_runs
 from statehouse.conversations._threads.threads import find_threads
@@ -53,6 +54,7 @@ __all__ = [
     "ChatHistory",
     "Conversation",
     "ConversationDiff",
+    "ConversationFork",
     "ConversationRun",
     "DecodedCommit",
     "Decoder",
@@ -76,6 +78,7 @@ __all__ = [
     "decode_commits",
     "find_runs",
     "find_threads",
+    "fork",
     "impact",
     "is_framework_key",
     "list_paths",

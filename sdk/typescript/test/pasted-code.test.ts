@@ -1,7 +1,7 @@
 /** The code that the console offers for pasting decides nothing and repeats nothing. */
 import { Command, interrupt, MessagesAnnotation, START, StateGraph } from "@langchain/langgraph";
 import { generateText, type ModelMessage, tool } from "ai";
-import { expect, test } from "vitest";
+import { expect, test, vi } from "vitest";
 import { z } from "zod";
 import { Chat, type Statehouse } from "../src/index.js";
 import { StatehouseSaver } from "../src/langgraph/index.js";
@@ -32,9 +32,8 @@ const inboxCode = (client: Statehouse) =>
 
 const forkCode = (client: Statehouse, step = -1) =>
   codeOf(client, [
-    `point = conversations.read(db, "t").steps[${step}].resume`,
-    'db.fork("t", "trial", at=point.commit_ts)',
-    'print(point.code("trial"))',
+    `step = conversations.read(db, "t").steps[${step}]`,
+    'print(conversations.fork(db, "t", step, "trial").code)',
   ]);
 
 function shop(client: Statehouse, approve: () => unknown, interruptBefore: "pay"[] = []) {
@@ -91,4 +90,45 @@ test("the code of the inbox approves a chat's tool only if told, and once", asyn
 
   const names = { Chat, client, generateText, model, tools };
   await expectOnePayment(await inboxCode(client), names, { isApproved: true }, paid);
+});
+
+test.each([
+  ["the inbox", inboxCode],
+  ["a fork", forkCode],
+])("the code of %s refuses a second person while the first one pays", async (_, codeFor) => {
+  const client = connect();
+  const paid: number[] = [];
+  let second: unknown;
+  const graph = new StateGraph(MessagesAnnotation)
+    .addNode("pay", async () => {
+      interrupt("Refund 80 euros?");
+      if (paid.push(80) === 1) second = await run(code, names).catch((error) => error);
+      return { messages: ["Done."] };
+    })
+    .addEdge(START, "pay")
+    .compile({ checkpointer: new StatehouseSaver(client) });
+  await graph.invoke({ messages: ["Refund me"] }, CONFIG);
+  const code: string = await codeFor(client);
+  const names: Record<string, unknown> = { graph, Command, answer: true };
+  await run(code, names);
+  expect(second).toMatchObject({ reason: "LeaseHeld" });
+  expect(paid).toEqual([80]);
+});
+
+test("a lease is renewed while its function runs, and reports its loss", async () => {
+  const client = connect();
+  const call = vi.spyOn(client.transport, "call");
+  vi.useFakeTimers({ toFake: ["setInterval", "clearInterval"] });
+  try {
+    const held = client.lease("t", "resume", async () => {
+      vi.advanceTimersToNextTimer();
+      expect(call.mock.lastCall?.[1]).toMatchObject({ operations: [{ op: "renew_lease" }] });
+      await call.mock.results.at(-1)?.value;
+      await codeOf(client, ['db.leases.revoke("t", "resume")']);
+    });
+    await expect(held).rejects.toThrow("had expired or been revoked");
+    expect(vi.getTimerCount()).toBe(0);
+  } finally {
+    vi.useRealTimers();
+  }
 });

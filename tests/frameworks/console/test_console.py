@@ -74,7 +74,7 @@ def test_only_idle_hooks_are_hidden_and_a_fork_continues_after_them(browser, sto
     assert "before_model read 1 memory" in text_of(page)
     assert "after_model" not in page
     forked = submit(browser, link_in(page, "Fork from here"), name="hooks-2")
-    assert "graph.invoke(new_input," in text_of(forked.text)
+    assert ".invoke(new_input," in text_of(forked.text)
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])

@@ -192,14 +192,30 @@ def _show_inbox(settings: Settings, found: list[Thread]) -> None:
     for thread in found:
         title = overview.title_of(settings.client, thread, at)
         stop = overview.stop_of(settings.client, thread, at)
-        details = {"questions": stop.questions, "errors": stop.errors, "code": stop.code}
+        details = {
+            "fork_of": stop.fork_of or None,
+            "questions": stop.questions,
+            "answers": [item._asdict() for item in stop.answers],
+            "errors": stop.errors,
+            "code": stop.code,
+        }
         documents.append(thread.to_dict() | {"title": title} | details)
-        lines = [f"error: {one_line(error)}" for error in stop.errors]
-        lines += [f"question: {output.json_text(item.value)}" for item in stop.questions]
-        lines += ["to resume:", indent(stop.code, "  ")] if stop.code else []
+        lines = _stop_lines(stop)
         heading = f"{_heading(thread)}  {_shortened(title)}"
         paragraphs.append("\n".join([heading, *(indent(line, "  ") for line in lines)]))
     settings.show(documents, "\n\n".join(paragraphs) or "No thread is waiting or has failed.")
+
+
+def _stop_lines(stop: overview.StopDetails) -> list[str]:
+    lines = []
+    if stop.fork_of:
+        lines.append(f"fork of: {one_line(stop.fork_of)} (resuming may repeat what was done there)")
+    lines += [f"error: {one_line(error)}" for error in stop.errors]
+    for question, answer in stop.answers:
+        lines += [f"answered question: {output.json_text(question.value)}"] if question else []
+        lines.append(f"stored answer, which the code uses again: {output.json_text(answer)}")
+    lines += [f"question: {output.json_text(item.value)}" for item in stop.questions]
+    return lines + (["to resume:", indent(stop.code, "  ")] if stop.code else [])
 
 
 def _search_one(

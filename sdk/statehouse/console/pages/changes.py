@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import InvalidRequestError, NotFoundError
+from statehouse import InvalidRequestError, NotFoundError, conversations
 from statehouse._shared import markers
 from statehouse._toolkit.calls import set_label_if_version
 from statehouse.console import formatting, forms
@@ -19,6 +19,7 @@ from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._attribution.attribution import CORRECTION
+from statehouse.conversations._threads import overview
 from statehouse.conversations._threads.redaction import for_display
 from statehouse.memories.editing import operator_extra, plan_write
 from statehouse.models import Attached, Preview
@@ -45,21 +46,19 @@ async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) 
     transcript, _ = await conversation.locate(
         context, view, await view.list_conversations(agent_id)
     )
-    step, point = transcript.selected, transcript.resume
-    if step is None or step.id != context.text("step") or point is None:
+    step, last = transcript.selected, transcript.last_before_fork
+    if step is None or step.id != context.text("step") or last is None or last.resume is None:
         raise NotFoundError("that step cannot be resumed; select it again in the conversation")
-    if not name:
-        raise InvalidRequestError("the fork needs a name")
-    fork_id = point.agent_id(name)
-    fork = await context.client.fork(agent_id, fork_id, point.commit_ts, **options)
-    await forms.wait_until_visible(context, fork.forked_at)
+    fork = await conversations.fork(context.client, agent_id, last, name, **options)
+    await forms.wait_until_visible(context, fork.commit_ts)
+    page = transcript.conversation
     return context.page(
         "forked.html",
         agent_id=agent_id,
-        code=point.code(name),
-        conversation_path=transcript.conversation.path,
-        fork_id=fork_id,
-        point=point,
+        conversation_path=page.path,
+        fork_id=fork.agent_id,
+        point=last.resume,
+        stop=await view.decode(overview.stop_of_fork, page.framework, fork, last),
     )
 
 

@@ -12,6 +12,7 @@ from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import Transcript, flatten
 from statehouse.conversations import list_paths
 from statehouse.conversations._threads.outline import Outline
+from statehouse.conversations._threads.outlining import outline_of_page
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.errors import NotFoundError, TrimmedError
 
@@ -49,7 +50,7 @@ async def variables(
         "is_long": is_long,
         "outline": outline,
         "picture": await run_in_threadpool(Picture, outline) if outline else None,
-        "page_outline": await run_in_threadpool(Outline.of_page, page),
+        "page_outline": await view.decode(outline_of_page, page),
     }
 
 

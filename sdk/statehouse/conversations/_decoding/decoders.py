@@ -5,11 +5,11 @@ into the types of `model`, so that the console, the CLI and tracing need not kno
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
@@ -42,6 +42,29 @@ _BUILT_IN: Final = {
 _OUTLINE_PAGE_STEPS: Final = 40
 
 
+RecordedCalls = dict[str, tuple[Message, ...]]
+"""By a step's id, the reply to each of its model calls. One without `usage` cannot be counted."""
+
+
+class StoredAnswer(NamedTuple):
+    """An answer that a resumed run uses again, without asking."""
+
+    question: Interrupt | None
+    answer: Any
+
+
+class Leftovers(NamedTuple):
+    """What a fork has inherited of steps that came after its own.
+
+    Attributes:
+        keys: The keys to delete, in this order.
+        check_parts: Gives those of the fork's `ResumePoint`, for the commit of the last deletion.
+    """
+
+    keys: list[str]
+    check_parts: Callable[[int], tuple[str, str]]
+
+
 @dataclass(slots=True)
 class OutlineCache:
     """What a decoder keeps between the outlines of one agent. An erasure discards it.
@@ -49,10 +72,12 @@ class OutlineCache:
     Attributes:
         content: Whatever the decoder stored here.
         changes: The keys that have changed since, each with whether it was deleted.
+        calls: What `Decoder.add_recorded_calls` has read.
     """
 
     content: Any = None
     changes: list[tuple[str, bool]] = field(default_factory=list)
+    calls: RecordedCalls = field(default_factory=dict)
 
     def take_changes(self) -> list[tuple[str, bool]]:
         """Return the changes, and forget them."""
@@ -277,10 +302,24 @@ class Decoder(ABC):
     ) -> str:
         """Return Python code that resumes a waiting or failed thread. Quote data with `repr`.
 
-        Leave each decision to a name that the reader must define, and stop if the thread has
-        changed since `source.commit_ts`.
+        Leave each decision to a name that the reader must define. Run it under a lease, and
+        stop first if the thread has changed since `source.commit_ts`.
         """
         return ""
+
+    async def stored_answers(self, source: Source) -> Sequence[StoredAnswer]:
+        """Return the answers that the framework would reuse if the thread were resumed."""
+        return ()
+
+    async def leftovers(self, source: Source, step: Step) -> Leftovers | None:
+        """Return the results of later steps that a new fork at `step.resume` has, if any."""
+        return None
+
+    async def add_recorded_calls(
+        self, source: Source, page: Conversation, known: RecordedCalls
+    ) -> None:
+        """Add to `known` the calls that were recorded apart from the messages of a page's steps."""
+        return
 
     async def labels(self, source: Source) -> Labels | None:
         """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""

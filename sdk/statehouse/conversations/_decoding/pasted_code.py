@@ -1,34 +1,74 @@
 """The parts that make code for a reader to paste safe, in every framework.
 
-Such code may be run unread, late or twice. So each decision is a name that the reader must define,
-and the code stops if its thread has changed. It asks Statehouse for that, not the framework: a
-second question of the same node, or a step of a subgraph, leaves a checkpoint's id as it was.
+Such code may be run unread, late, twice, or by two people at once. So each decision is a name that
+the reader must define, and the code is a block that locks its thread, and stops if the thread has
+changed. It asks Statehouse for that, not the framework: a second question of the same node, or a
+step of a subgraph, leaves a checkpoint's id as it was.
 """
 
 import json
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Final, Self
 
-_CHANGED: Final = '"the thread has changed since this code was made"'
+from statehouse.conversations.model import ResumePoint
+
+CHANGED: Final = '"the thread has changed since this code was made"'
 
 
-def check_parts(
-    commit_ts: int, diff: str = "await client.diff", *, is_typescript: bool = False
-) -> tuple[str, str]:
-    """Return the code before and after an agent's id that raises if it changed after a commit.
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """The block around pasted code.
 
-    `diff` is the expression that calls a client's `diff`.
+    Attributes:
+        check_parts: Its start, before and after an agent's id: the lock, and then the check.
+        indentation: That of the code inside.
+        end: What closes it.
     """
-    if is_typescript:
-        return (
-            f"if (({diff}(",
-            f", {{ a: {commit_ts} }})).keys.length > 0)\n  throw new Error({_CHANGED});\n",
+
+    check_parts: tuple[str, str]
+    indentation: str = "    "
+    end: str = ""
+
+    @classmethod
+    def of_lease(cls, commit_ts: int) -> Self:
+        """Return the block that holds a lease, and raises if its agent changed after a commit."""
+        check = (
+            ', "resume", timeout=0) as lease:\n'
+            f"    if await client.diff(lease.agent_id, {commit_ts}):\n"
+            f"        raise RuntimeError({CHANGED})\n"
         )
-    return f"if {diff}(", f", {commit_ts}):\n    raise RuntimeError({_CHANGED})\n"
+        return cls(("async with client.lease(", check))
+
+    @classmethod
+    def of_typescript(cls, commit_ts: int, client: str = "client") -> Self:
+        """Return the same in TypeScript, given the expression for a client."""
+        diff = f"await lease.client.diff(lease.agentId, {{ a: {commit_ts} }})"
+        check = (
+            ', "resume", async (lease) => {\n'
+            f"  if (({diff}).keys.length > 0)\n"
+            f"    throw new Error({CHANGED});\n"
+        )
+        return cls((f"await {client}.lease(", check), "  ", "\n});")
+
+    def around(self, agent_id: str, code: str) -> str:
+        """Return the whole block for an agent."""
+        start = json.dumps(agent_id, ensure_ascii=False).join(self.check_parts)
+        return start + self.indentation + self._indented(code) + self.end
+
+    def around_point(self, point: ResumePoint) -> ResumePoint:
+        """Return a point whose code runs in this block."""
+        before, after = map(self._indented, point.code_parts)
+        code_parts = self.indentation + before, after + self.end
+        return replace(point, code_parts=code_parts, check_parts=self.check_parts)
+
+    def _indented(self, code: str) -> str:
+        """Indent all lines but the first. Quoted data has its line breaks escaped."""
+        return code.replace("\n", f"\n{self.indentation}")
 
 
-def check_of(agent_id: str, parts: tuple[str, str]) -> str:
-    """Return the whole check of an agent, given the result of `check_parts`."""
-    return json.dumps(agent_id, ensure_ascii=False).join(parts)
+def with_lease(point: ResumePoint) -> ResumePoint:
+    """Return a point whose Python code runs once."""
+    return Guard.of_lease(point.commit_ts).around_point(point)
 
 
 def decision_names(name: str, count: int) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -9,6 +10,7 @@ from functools import cached_property
 from typing import Final
 
 from statehouse.conversations._decoding.abridging import CHANGED_FILES, MERGED_STEPS, abridged_page
+from statehouse.conversations._decoding.decoders import RecordedCalls
 from statehouse.conversations._threads.durations import has_untimed_step, working_time
 from statehouse.conversations._threads.prices import Cost, cost_of_messages, sum_of_costs
 from statehouse.conversations.model import (
@@ -37,17 +39,18 @@ class OutlineStep:
         subagents: The steps of each of its subgraphs.
         number: Its position on the current branch, from 1, where the steps of a subagent follow
             the one that called it. 0 if it is abandoned.
+        responses: One message for each of its model calls whose usage is known.
+        recorded: The replies in its recorded requests; see `RecordedCalls`.
+        lacks_recorded_call: Whether those show that `responses` may not have all of its calls.
     """
 
     step: Step
     messages: list[Message]
     subagents: list[list[OutlineStep]]
     number: int = 0
-
-    @property
-    def responses(self) -> list[Message]:
-        """One message for each of its model calls whose usage is known."""
-        return [message for message in self.generated if message.usage]
+    responses: list[Message] = field(default_factory=list)
+    recorded: Sequence[Message] = ()
+    lacks_recorded_call: bool = False
 
     @property
     def has_failure(self) -> bool:
@@ -73,7 +76,8 @@ class OutlineStep:
     @property
     def may_hide_calls(self) -> bool:
         """Whether it may have made model calls that cannot be counted."""
-        if self.step.lacks_usage or any(map(_lacks_usage, self.generated)):
+        has_uncounted_call = self.step.lacks_usage or any(map(_lacks_usage, self.generated))
+        if self.lacks_recorded_call or (has_uncounted_call and not self.recorded):
             return True
         if not self.subagents and any(item.name == _SUBAGENT_TOOL for item in self.generated):
             return True  # It has the result of a subagent whose steps were not stored.
@@ -243,7 +247,9 @@ class Outline:
         steps: All steps of the current branch, in the order of their numbers.
     """
 
-    def __init__(self, page: Conversation, *, has_later: bool = False) -> None:
+    def __init__(
+        self, page: Conversation, calls: RecordedCalls | None = None, *, has_later: bool = False
+    ) -> None:
         self.page = page
         self.runs: list[OutlineRun] = []
         self._by_id: dict[str, tuple[OutlineStep, OutlineRun]] = {}
@@ -253,6 +259,8 @@ class Outline:
             after = self.find(branch.after)
             earlier = page.steps_leading_to(after.step) if after else ()
             self._add_branch(branch, {item.id for step in earlier for item in step.messages})
+        all_steps = [item for run in self.runs for item in with_subagents(run.steps)]
+        _count_calls(all_steps, calls or {})
         for run in self.runs:
             # A new input drops the tasks that were running, and with them their subagents.
             if run.previous and run.steps[0].step.has_input:
@@ -264,9 +272,9 @@ class Outline:
             item.number = number
 
     @classmethod
-    def of_page(cls, page: Conversation) -> Outline:
+    def of_page(cls, page: Conversation, calls: RecordedCalls | None = None) -> Outline:
         """Return the outline of a page that has been decoded in full."""
-        return cls(abridged_page(page))
+        return cls(abridged_page(page), calls)
 
     def find(self, step_id: str) -> OutlineStep | None:
         """Return a step of any branch or subagent."""
@@ -341,6 +349,43 @@ def totals_of(
         lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
         lacks_time=has_untimed_step([item.step for item in outermost]),
     )
+
+
+def _count_calls(steps: Sequence[OutlineStep], calls: RecordedCalls) -> None:
+    """Fill in `responses`: a call counts once, by its recorded request, or else by its message.
+
+    A message is taken for a recorded reply if it has the same usage. A node may give it a new id,
+    or pass it to a later step that adds it to the conversation.
+    """
+    for item in steps:
+        item.recorded = calls.get(item.step.id, ())
+    unmatched = [_match_replies(item) for item in steps]
+    unshown = Counter(reply.usage for replies, _ in unmatched for reply in replies)
+    for item, (replies, messages) in zip(steps, unmatched, strict=True):
+        unrecorded = []
+        for message in messages:
+            if unshown[message.usage]:
+                unshown[message.usage] -= 1
+            else:
+                unrecorded.append(message)
+        uncounted = sum(reply.usage is None for reply in item.recorded)
+        # Such a message may report another call, or the sum of the recorded ones.
+        is_ambiguous = bool(replies) and len(unrecorded) > uncounted
+        item.responses += replies if is_ambiguous else replies + unrecorded
+        item.lacks_recorded_call = is_ambiguous or uncounted > len(unrecorded)
+
+
+def _match_replies(item: OutlineStep) -> tuple[list[Message], list[Message]]:
+    """Count a step's messages that it has recorded. Return its other replies and messages."""
+    replies, others = [reply for reply in item.recorded if reply.usage], []
+    for message in (message for message in item.generated if message.usage):
+        usages = [reply.usage for reply in replies]
+        if message.usage in usages:
+            del replies[usages.index(message.usage)]
+            item.responses.append(message)
+        else:
+            others.append(message)
+    return replies, others
 
 
 def _lacks_usage(message: Message) -> bool:

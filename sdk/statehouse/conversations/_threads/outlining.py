@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse.conversations._decoding.decoders import OutlineCache
+from statehouse.conversations._decoding.decoders import OutlineCache, RecordedCalls, decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.outline import Outline
 from statehouse.conversations._threads.reading import find_conversation
+from statehouse.conversations.model import Conversation
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 from statehouse.models.state import Get, Scan
@@ -101,10 +102,21 @@ async def read_outline(
     if (path, limit, before) not in memo.outlines:
         source = _LimitedSource(client, agent_id, at, _Allowance(bytes_max))
         page = await decoder.outline(source, paths, path, limit, before, memo.cache)
-        memo.outlines[path, limit, before] = Outline(page, has_later=before is not None)
+        await decoder.add_recorded_calls(source, page, memo.cache.calls)
+        outline = Outline(page, memo.cache.calls, has_later=before is not None)
+        memo.outlines[path, limit, before] = outline
         if limit is None:
             memo.whole_paths.add(path)
     return memo.outlines[path, limit, before]
+
+
+@for_both_clients
+async def outline_of_page(client: AsyncStatehouse, page: Conversation) -> Outline:
+    """Return the outline of a page that has been decoded in full, with its recorded calls."""
+    calls: RecordedCalls = {}
+    if decoder := decoder_of(page.framework):
+        await decoder.add_recorded_calls(Source(client, page.agent_id, page.commit_ts), page, calls)
+    return Outline.of_page(page, calls)
 
 
 async def _catch_up(client: AsyncStatehouse, agent_id: str, at: int, memo: OutlineMemo) -> None:

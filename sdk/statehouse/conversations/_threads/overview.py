@@ -10,9 +10,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse.conversations._decoding.decoders import decoder_of
+from statehouse.conversations._decoding.decoders import StoredAnswer, decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
+from statehouse.conversations._threads.forking import ConversationFork
 from statehouse.conversations._threads.threads import (
     find_threads,
     labels_at,
@@ -45,12 +46,16 @@ class StopDetails:
     Attributes:
         questions: The interrupts that wait for an answer.
         errors: The errors of its last run.
-        code: Python code that resumes it. Stored data appears in it only as literals.
+        code: The code that resumes it. Stored data appears in it only as literals.
+        answers: The earlier answers that this code uses again, without asking.
+        fork_of: The agent that it was forked from, which may have done the same work. Or "".
     """
 
     questions: tuple[Interrupt, ...] = ()
     errors: tuple[str, ...] = ()
     code: str = ""
+    answers: tuple[StoredAnswer, ...] = ()
+    fork_of: str = ""
 
 
 @for_both_clients
@@ -174,11 +179,32 @@ async def stop_of(client: AsyncStatehouse, thread: Thread, at: int) -> StopDetai
         # The thread may have gone on between its listing and `at`, to a stop that is no failure.
         is_outdated = thread.status == "failed" and not _ends_with_failure(last_page)
         current = replace(thread, status=None) if is_outdated else thread
-        code = await decoder.resume_code(source, current, questions)
+        return StopDetails(
+            questions=questions,
+            errors=_last_errors(last_page) if thread.status == "failed" else (),
+            code=await decoder.resume_code(source, current, questions),
+            answers=tuple(await decoder.stored_answers(source)),
+            fork_of=await _parent_of(source),
+        )
     except UNREADABLE:
         return StopDetails()
-    errors = _last_errors(last_page) if thread.status == "failed" else ()
-    return StopDetails(questions=questions, errors=errors, code=code)
+
+
+@for_both_clients
+async def stop_of_fork(
+    client: AsyncStatehouse, framework: str, fork: ConversationFork, step: Step
+) -> StopDetails:
+    """Return what the code of a new fork acts on, given the step after which it was made."""
+    decoder, source = decoder_of(framework), Source(client, fork.agent_id, fork.commit_ts)
+    details = StopDetails(step.interrupts, (step.error,) if step.error else (), fork.code)
+    if decoder is None:
+        return details
+    return replace(details, answers=tuple(await decoder.stored_answers(source)))
+
+
+async def _parent_of(source: Source) -> str:
+    lineage = await source.client.lineage(source.agent_id, at=source.commit_ts, forks=False)
+    return lineage.ancestry[0].parent_id if lineage.ancestry else ""
 
 
 def _ends_with_failure(conversation: Conversation) -> bool:

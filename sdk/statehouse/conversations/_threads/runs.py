@@ -16,13 +16,13 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels, ThreadStatus, check_status
 from statehouse.conversations._threads.exporting import read_threads
 from statehouse.conversations._threads.outline import (
-    Outline,
     OutlineRun,
     OutlineStep,
     is_only_update,
     totals_of,
     with_subagents,
 )
+from statehouse.conversations._threads.outlining import outline_of_page
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.threads import checked_labels, checked_sort_key
 from statehouse.conversations.model import EARLIER, Placeholder, Status, Thread, TokenUsage
@@ -220,7 +220,7 @@ class RunSearch:
             if "" not in paths:
                 return ThreadRuns([], is_complete=True)
             page = await decoder.read_with_abandoned(source, paths, "", None, None)
-            outline = Outline.of_page(page)
+            outline = await outline_of_page(source.client, page)
             runs = [run for run in outline.runs if _is_call(run) and self._is_in_period(run)]
             labels = await decoder.run_labels(source, [run.run for run in runs]) if runs else []
         except UNREADABLE:

@@ -9,7 +9,7 @@ from itertools import groupby, takewhile
 from typing import Any, ClassVar, Final
 
 from statehouse._values.names import NAMES, is_shortened
-from statehouse.conversations._decoding.pasted_code import check_of, check_parts, decision_names
+from statehouse.conversations._decoding.pasted_code import Guard, decision_names
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -118,9 +118,7 @@ class ChatDecoder(SessionDecoder):
             f" approved: {name} }},\n"
             for approval_id, name in zip(ids, names, strict=True)
         )
-        return (
-            f"// Define {', '.join(names)} as true or false.\n"
-            f"{check_of(source.agent_id, check_parts(source.commit_ts, is_typescript=True))}"
+        code = (
             f"const chat = new Chat({json.dumps(thread.thread_id)}, client);\n"
             "const turn = chat.turn(); // Your tools read and write through it.\n"
             f'await turn.append([{{ role: "tool", content: [\n{responses}] }}]);\n'
@@ -128,6 +126,9 @@ class ChatDecoder(SessionDecoder):
             "await generateText({ model, tools, messages, ...turn.hooks });\n"
             "await turn.finish();"
         )
+        guard = Guard.of_typescript(source.commit_ts)
+        comment = f"// Define {', '.join(names)} as true or false.\n"
+        return comment + guard.around(source.agent_id, code)
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         messages = messages_of(item)

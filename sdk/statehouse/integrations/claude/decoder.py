@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from statehouse._values.names import name_or_segment
-from statehouse.conversations._decoding.pasted_code import check_of, check_parts
+from statehouse.conversations._decoding.pasted_code import Guard, with_lease
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -85,19 +85,19 @@ class ClaudeDecoder(SessionDecoder):
         # A subagent's entries are not in the session's own transcript.
         uuid = "" if path else as_text(as_dict(entry.item).get("uuid"))
         end = f", resume_session_at={uuid!r})" if uuid else ")"
-        return ResumePoint(
+        point = ResumePoint(
             entry.row.commit_ts,
             agent_prefix=prefix,
             code_parts=(_OPTIONS_CODE, end + _QUERY_CODE),
             requires_uuid=True,
-            check_parts=check_parts(entry.row.commit_ts),
         )
+        return with_lease(point)
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
-        check = check_of(source.agent_id, check_parts(source.commit_ts))
-        return f"{check}{_OPTIONS_CODE}{thread.thread_id!r}){_QUERY_CODE}"
+        code = f"{_OPTIONS_CODE}{thread.thread_id!r}){_QUERY_CODE}"
+        return Guard.of_lease(source.commit_ts).around(source.agent_id, code)
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         match item:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
 
-from statehouse.conversations._decoding.pasted_code import check_of, check_parts, decision_names
+from statehouse.conversations._decoding.pasted_code import Guard, decision_names, with_lease
 from statehouse.conversations._decoding.sessions import (
     Entry,
     EntryBranch,
@@ -97,13 +97,13 @@ class GoogleAdkDecoder(SessionDecoder):
             f"async for event in runner.run_async(user_id={user!r}, session_id=",
             ", new_message=new_input):\n    pass",
         )
-        return ResumePoint(
+        point = ResumePoint(
             entry.row.commit_ts,
             agent_prefix=f"{prefix}/",
             code_parts=code,
             escapes_name=True,
-            check_parts=check_parts(entry.row.commit_ts),
         )
+        return with_lease(point)
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
@@ -115,14 +115,14 @@ class GoogleAdkDecoder(SessionDecoder):
             f" name={call.name!r}, response={answer}))"
             for call, answer in zip(calls, decision_names("answer", len(calls)), strict=True)
         ]
-        return (
-            f"{check_of(source.agent_id, check_parts(source.commit_ts))}"
+        code = (
             f"parts = [{', '.join(parts) or 'types.Part(text=new_input)'}]\n"
             "message = types.Content(role='user', parts=parts)\n"
             f"async for event in runner.run_async(user_id={user!r},"
             f" session_id={thread.thread_id!r}, new_message=message):\n"
             "    pass"
         )
+        return Guard.of_lease(source.commit_ts).around(source.agent_id, code)
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:
         author, messages = as_text(item.get("author")), _messages_of(item)

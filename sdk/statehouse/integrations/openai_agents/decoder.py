@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import ClassVar
 
-from statehouse.conversations._decoding.pasted_code import check_of, check_parts
+from statehouse.conversations._decoding.pasted_code import Guard, with_lease
 from statehouse.conversations._decoding.sessions import Entry
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import as_dict, as_text
@@ -37,17 +37,13 @@ class OpenAIAgentsDecoder(ChatDecoder):
         return replace(conversation, steps=(*earlier, last), interrupts=questions)
 
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
-        """Unlike a chat's, the code runs a turn, so it needs a check."""
-        point = super().resume_point(agent_id, path, entry)
-        return replace(point, check_parts=check_parts(point.commit_ts))
+        """Unlike a chat's, the code runs a turn, so it needs a guard."""
+        return with_lease(super().resume_point(agent_id, path, entry))
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
-        return (
-            "# A session does not hold the RunState. Use the one that result.to_state() returned.\n"
-            "# Define is_approved(item), which returns True or False.\n"
-            f"{check_of(source.agent_id, check_parts(source.commit_ts))}"
+        code = (
             "for item in state.get_interruptions():\n"
             "    if is_approved(item):\n"
             "        state.approve(item)\n"
@@ -56,6 +52,10 @@ class OpenAIAgentsDecoder(ChatDecoder):
             f"session = StatehouseSession({thread.thread_id!r}, client)\n"
             "await Runner.run(agent, state, session=session)"
         )
+        return (
+            "# A session does not hold the RunState. Use the one that result.to_state() returned.\n"
+            "# Define is_approved(item), which returns True or False.\n"
+        ) + Guard.of_lease(source.commit_ts).around(source.agent_id, code)
 
 
 def _open_calls(conversation: Conversation, entries: list[Entry]) -> tuple[Interrupt, ...]:

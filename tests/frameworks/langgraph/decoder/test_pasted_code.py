@@ -1,5 +1,6 @@
 """The code of the inbox and of a fork decides nothing and repeats nothing, however it is pasted."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -8,7 +9,7 @@ from langgraph.types import Command, interrupt
 from statehouse.conversations._threads import overview
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import conversations
+from statehouse import LeaseHeldError, conversations
 
 CONFIG = {"configurable": {"thread_id": "t"}}
 
@@ -55,10 +56,9 @@ def inbox_code(client, thread=None):
     return overview.stop_of(client, thread, client.head().commit_ts).code
 
 
-def fork_code(client, step):
-    point = conversations.read(client, "t").steps[step].resume
-    client.fork("t", "trial", at=point.commit_ts)
-    return point.code("trial")
+def fork_code(client, number):
+    step = conversations.read(client, "t").steps[number]
+    return conversations.fork(client, "t", step, "trial").code
 
 
 def run(code, graph, **names):
@@ -159,3 +159,75 @@ def test_a_label_an_attribute_or_another_thread_does_not_stop_the_code(statehous
     graph.invoke({"messages": ["Me too"]}, {"configurable": {"thread_id": "other"}})
     run(code, graph, answer=True)
     assert shop.paid == [80]
+
+
+@pytest.mark.parametrize("code_of", [inbox_code, lambda client: fork_code(client, -1)])
+def test_a_second_person_is_refused_while_the_first_one_pays(statehouse, code_of):
+    paid, second = [], []
+
+    def refund(state):
+        interrupt("Refund 80 euros?")
+        paid.append(80)
+        if len(paid) == 1:
+            with ThreadPoolExecutor() as pool:
+                second.append(pool.submit(run, code, compiled(statehouse, refund), answer=True))
+
+    graph = compiled(statehouse, refund)
+    say(graph)
+    code = code_of(statehouse)
+    run(code, graph, answer=True)
+    assert isinstance(second[0].exception(), LeaseHeldError)
+    assert paid == [80]
+    assert statehouse.leases.list() == []
+
+
+def test_the_code_is_refused_while_the_application_runs_a_turn(statehouse):
+    shop = Shop()
+    graph = compiled(statehouse, shop.ask)
+    say(graph)
+    code = inbox_code(statehouse)
+    with graph.checkpointer.claim("t"), pytest.raises(LeaseHeldError):
+        run(code, graph, answer=True)
+    assert shop.paid == []
+
+
+def stop(client):
+    (thread,) = conversations.find_threads(client)
+    return overview.stop_of(client, thread, client.head().commit_ts)
+
+
+def answers_in(details):
+    return [(item.question.value, item.answer) for item in details.answers]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("fails_before_asking", [False, True])
+def test_a_failure_shows_the_answer_that_its_retry_uses(statehouse, is_nested, fails_before_asking):
+    outages, used = [], []
+
+    def refund(state):
+        if fails_before_asking and outages:
+            raise outages.pop()
+        answer = interrupt("Refund 80 euros?")
+        if outages:
+            raise outages.pop()
+        used.append(answer)
+
+    graph = compiled(statehouse, compiled(None, refund) if is_nested else refund)
+    say(graph)
+    assert stop(statehouse).answers == ()
+    outages += [TimeoutError(), TimeoutError()]
+    for argument in (Command(resume="granted"), None):
+        with pytest.raises(TimeoutError):
+            graph.invoke(argument, CONFIG)
+    details = stop(statehouse)
+    run(details.code, graph)
+    assert answers_in(details) == [("Refund 80 euros?", answer) for answer in used]
+    assert used == ["granted"]
+
+
+def test_a_second_question_shows_the_answer_to_the_first(statehouse):
+    graph = compiled(statehouse, Shop().ask_twice)
+    say(graph)
+    run(inbox_code(statehouse), graph, answer="yes")
+    assert answers_in(stop(statehouse)) == [("Is the order right?", "yes")]

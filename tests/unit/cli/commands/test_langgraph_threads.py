@@ -185,3 +185,24 @@ def test_a_thread_whose_input_is_not_a_message_has_a_title(
     graph_of(client, State, triage).invoke({"request": request_}, CONFIG, durability=durability)
     (thread,) = json.loads(ctl("threads", "-o", "json").out)
     assert thread["title"] == title
+
+
+def test_the_inbox_marks_a_fork_and_shows_the_answer_that_a_retry_uses(ctl, client):
+    def refund(state):
+        interrupt("Refund 800?")
+        raise TimeoutError
+
+    graph = graph_of(client, MessagesState, refund)
+    graph.invoke({"messages": ["Refund me"]}, CONFIG)
+    client.fork("t", "trial")
+    with pytest.raises(TimeoutError):
+        graph.invoke(Command(resume="granted"), CONFIG)
+    cards = {
+        card["agent_id"]: card for card in json.loads(ctl("threads", "--inbox", "-o", "json").out)
+    }
+    assert (cards["t"]["fork_of"], cards["trial"]["fork_of"]) == (None, "t")
+    ((stored,), others) = cards["t"]["answers"], cards["trial"]["answers"]
+    assert (stored["question"]["value"], stored["answer"], others) == ("Refund 800?", "granted", [])
+    text = ctl("threads", "--inbox").out
+    assert "fork of: t " in text
+    assert 'which the code uses again: "granted"' in text

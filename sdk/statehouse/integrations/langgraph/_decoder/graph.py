@@ -537,6 +537,8 @@ def _without_rolled_back(versions: list[KeyVersion]) -> list[KeyVersion]:
         undone_from = version.metadata.extra.get(UNDONE_FROM, "")
         if undone_from.isdecimal():
             kept = [earlier for earlier in kept if earlier.commit_ts < int(undone_from)]
+        if not (version.exists or version.erased or version.trimmed):
+            kept = []  # It was deleted, as from a fork that had inherited it.
         # A rollback writes the earlier version again, which is not another attempt.
         is_repetition = bool(undone_from and kept)
         if version.exists and not is_repetition:

@@ -222,6 +222,14 @@ class RecordedCall:
     previous_run: RecordedCall | None = None
 
     @property
+    def model(self) -> str:
+        """The model that was asked, or "" if that is unknown."""
+        try:
+            return as_text(_parse(self.parts[0].head)["model"])
+        except MALFORMED_ERRORS:
+            return ""
+
+    @property
     def error(self) -> str:
         """The type of the error that it raised, or "". A record of 0.14.0 never has one."""
         return next((part.text for part in self.parts if part.kind == FAILURE), "")

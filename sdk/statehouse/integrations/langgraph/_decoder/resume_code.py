@@ -11,10 +11,11 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 from uuid import UUID
 
-from statehouse.conversations._decoding.pasted_code import check_of, check_parts
+from statehouse.conversations._decoding.pasted_code import CHANGED, Guard
 from statehouse.conversations._formats.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.model import Interrupt, Status, Thread
@@ -27,15 +28,25 @@ _QUESTION_LENGTH_MAX: Final = 80
 _INTERRUPT_ID: Final = re.compile(r"[0-9a-f]{32}")
 """LangGraph takes a dict with any other key for the answer itself, which might count as a yes."""
 _MAY_BE_BREAKPOINT: Final = '"the graph may stop here for an approval"'
+_CLAIMED_GRAPH: Final = 'graph.copy({"checkpointer": claimed})'
 
 
-def graph_check_parts(commit_ts: int, *, is_typescript: bool) -> tuple[str, str]:
-    """Return the `check_parts` that use the client of the graph's saver."""
-    diff = "graph.checkpointer.client.diff"
-    if not is_typescript:
-        return check_parts(commit_ts, diff)
-    before, after = check_parts(commit_ts, f"await {diff}", is_typescript=True)
-    return f"// @ts-ignore: the checkpointer is a StatehouseSaver.\n{before}", after
+def graph_guard(commit_ts: int, *, is_typescript: bool) -> Guard:
+    """Return the guard that uses the graph's saver.
+
+    In Python it is a claim, and so also keeps out an application that runs its turns under one.
+    """
+    if is_typescript:
+        guard = Guard.of_typescript(commit_ts, "graph.checkpointer.client")
+        before, after = guard.check_parts
+        comment = "// @ts-ignore: the checkpointer is a StatehouseSaver.\n"
+        return replace(guard, check_parts=(comment + before, after))
+    check = (
+        ", timeout=0) as claimed:\n"
+        f"    if claimed.client.diff(claimed_id, {commit_ts}):\n"
+        f"        raise RuntimeError({CHANGED})\n"
+    )
+    return Guard(("with graph.checkpointer.claim(claimed_id := ", check))
 
 
 def code_of_fork(
@@ -71,8 +82,8 @@ def code_of_fork(
     argument = "Command(resume=answer)" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
-    start = f'{_imports_for(values)}graph.invoke({argument}, {{"configurable": {{"thread_id": '
-    return check + start, fields + end
+    call = f'{_CLAIMED_GRAPH}.invoke({argument}, {{"configurable": {{"thread_id": '
+    return check + _imports_for(values) + call, fields + end
 
 
 def code_of_resume(
@@ -99,16 +110,19 @@ def code_of_resume(
         comments.insert(0, f"Add the run's credentials: {json.dumps(hidden)}")
     missing = ", ".join([*map(json.dumps, omitted), "context" if is_typescript else "context="])
     comments.append(f"Add the rest of what the run was given, such as {missing}.")
-    check = check_of(thread.agent_id, graph_check_parts(commit_ts, is_typescript=is_typescript))
+    code = ""
     if not questions and thread.status != "failed":
-        check += _breakpoint_check(has_stopped=True, is_typescript=is_typescript)
+        code = _breakpoint_check(has_stopped=True, is_typescript=is_typescript)
     if is_typescript:
         argument = f"new Command({{ resume: {answer} }})" if questions else "null"
-        call = f"const config = {literal(config)};\nawait graph.invoke({argument}, config);"
-        return "".join(f"// {comment}\n" for comment in comments) + check + call
-    argument = f"Command(resume={answer})" if questions else "None"
-    call = f"config = {literal(config)}\ngraph.invoke({argument}, config)  # or await graph.ainvoke"
-    return "".join(f"# {comment}\n" for comment in comments) + check + _imports_for(values) + call
+        code += f"const config = {literal(config)};\nawait graph.invoke({argument}, config);"
+    else:
+        argument = f"Command(resume={answer})" if questions else "None"
+        code += f"{_imports_for(values)}config = {literal(config)}\n"
+        code += f"{_CLAIMED_GRAPH}.invoke({argument}, config)  # or await ainvoke"
+    marker = "//" if is_typescript else "#"
+    block = graph_guard(commit_ts, is_typescript=is_typescript).around(thread.agent_id, code)
+    return "".join(f"{marker} {comment}\n" for comment in comments) + block
 
 
 def _breakpoint_check(*, has_stopped: bool, is_typescript: bool) -> str:

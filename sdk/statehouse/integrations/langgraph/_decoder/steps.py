@@ -38,7 +38,7 @@ from statehouse.integrations.langgraph._decoder.functional import (
     split_input,
 )
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, Task
-from statehouse.integrations.langgraph._decoder.resume_code import code_of_fork, graph_check_parts
+from statehouse.integrations.langgraph._decoder.resume_code import code_of_fork, graph_guard
 from statehouse.integrations.langgraph._decoder.serialization import error_text, message_of
 from statehouse.integrations.langgraph._decoder.state import message_channel, read_state
 from statehouse.integrations.langgraph._format.chunks import NO_VALUE
@@ -55,9 +55,9 @@ from statehouse.integrations.langgraph._format.layout import (
 CALLED_TASK: Final = "task"
 """The name of the step of a `@task`, whose own name is not stored."""
 
-_NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
+NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
-_CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
+CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
 _STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": UPDATE, "fork": FORK}
 _NO_EDITS: Final[tuple[str, object]] = ("hitl_edited_tool_calls", {})
 """What `HumanInTheLoopMiddleware` writes after an answer that edits no call."""
@@ -95,7 +95,7 @@ class Transition:
         """Whether it is known to run an `@entrypoint`, the only node that the input starts."""
         if self.parent is None or START not in self.parent.next_nodes:
             return False
-        names = {_name_of(task, self) for task in self.tasks if task.id != _NULL_TASK_ID} - {""}
+        names = {_name_of(task, self) for task in self.tasks if task.id != NULL_TASK_ID} - {""}
         is_other_node = bool(names) and INPUT not in names
         return is_other_node or PREVIOUS in (self.child or self.parent).versions
 
@@ -272,13 +272,21 @@ async def read_tasks(
     return Transition(checkpoint, None, tasks, as_list(sends))
 
 
+def task_steps(transition: Transition) -> list[Step]:
+    """Return a step for each attempt, with nothing but its id and its node."""
+    return [
+        Step(_step_id(task), task.commit_ts, _name_of(task, transition))
+        for task in transition.tasks
+    ]
+
+
 def _is_exit_record(task: Task, checkpoint: Checkpoint) -> bool:
     """Return whether a task only carries the delta writes of a run with `durability="exit"`.
 
     LangGraph stores those with the checkpoint before the run, under ids that sort by superstep.
     """
     first_steps = (f"{checkpoint.step + offset:08d}-" for offset in (1, 2))
-    return task.id != _NULL_TASK_ID and task.id.startswith(("ffffffff-", *first_steps))
+    return task.id != NULL_TASK_ID and task.id.startswith(("ffffffff-", *first_steps))
 
 
 async def _changed_state(
@@ -414,7 +422,7 @@ class StepBuilder:
             and not _is_node_write(parent, name, value)
             and (name, value) != _NO_EDITS
         }
-        answers = () if task.id == _NULL_TASK_ID else task.answers
+        answers = () if task.id == NULL_TASK_ID else task.answers
         if answers and task.ended_at is None:
             # Other savers keep a task's last question, but not always the answer to that one.
             updates, answers = {IMPORTED_ANSWERS: list(answers)} | updates, ()
@@ -433,7 +441,7 @@ class StepBuilder:
             updates=updates,
             error="".join(map(error_text, task.values(ERROR))),
             interrupts=tuple(
-                item for value in task.values(INTERRUPT) for item in _interrupts(value)
+                item for value in task.values(INTERRUPT) for item in interrupts_in(value)
             ),
             answers=answers,
             has_input=_is_input(task, transition),
@@ -553,7 +561,7 @@ class StepBuilder:
         if transition.is_functional:
             # The name of an `@entrypoint` is stored only with its result.
             has_result = any(
-                not task.path.startswith(_CALL_PATH_PREFIX) for task in transition.tasks
+                not task.path.startswith(CALL_PATH_PREFIX) for task in transition.tasks
             )
             names = [] if has_result else ["entrypoint"]
         names += transition.send_nodes
@@ -600,8 +608,8 @@ class StepBuilder:
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
             is_typescript=checkpoint.is_typescript,
         )
-        check = graph_check_parts(commit_ts, is_typescript=checkpoint.is_typescript)
-        return ResumePoint(commit_ts, checkpoint.id, code_parts=code, check_parts=check)
+        guard = graph_guard(commit_ts, is_typescript=checkpoint.is_typescript)
+        return guard.around_point(ResumePoint(commit_ts, checkpoint.id, code_parts=code))
 
 
 class _Authors:
@@ -806,9 +814,9 @@ def _name_of(task: Task, transition: Transition) -> str:
     name = node_of_path(task.path) or task.node
     if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
         name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
-    elif task.path.startswith(_CALL_PATH_PREFIX):
+    elif task.path.startswith(CALL_PATH_PREFIX):
         name = CALLED_TASK
-    elif task.id == _NULL_TASK_ID:
+    elif task.id == NULL_TASK_ID:
         name = INPUT
     elif not task.path and not name:
         name = _infer_node(task, transition)
@@ -841,7 +849,7 @@ def _was_resumed(parent: Checkpoint, child: Checkpoint) -> bool:
     return child.versions_seen.get(INTERRUPT) != parent.versions_seen.get(INTERRUPT)
 
 
-def _interrupts(value: Any) -> list[Interrupt]:
+def interrupts_in(value: Any) -> list[Interrupt]:
     items = value if isinstance(value, list) else [value]
     return [
         Interrupt(as_text(as_dict(item).get("id")), as_dict(item).get("value", item))

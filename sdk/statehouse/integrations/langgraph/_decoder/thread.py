@@ -9,7 +9,12 @@ from typing import Any, Final
 from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
-from statehouse.conversations._decoding.decoders import OutlineCache
+from statehouse.conversations._decoding.decoders import (
+    Leftovers,
+    OutlineCache,
+    RecordedCalls,
+    StoredAnswer,
+)
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, ThreadStatus
 from statehouse.conversations._files import FILES
@@ -36,11 +41,13 @@ from statehouse.integrations.langgraph._decoder.changes import Edge, MessageChan
 from statehouse.integrations.langgraph._decoder.files import is_deep_agent, with_writes
 from statehouse.integrations.langgraph._decoder.functional import PREVIOUS, split_input
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
+from statehouse.integrations.langgraph._decoder.leftovers import leftovers_of
 from statehouse.integrations.langgraph._decoder.outline import (
     OutlineReader,
     ThreadCache,
     outermost_call,
 )
+from statehouse.integrations.langgraph._decoder.recorded_usage import add_recorded_calls
 from statehouse.integrations.langgraph._decoder.redaction import redacted_record
 from statehouse.integrations.langgraph._decoder.resume_code import code_of_resume
 from statehouse.integrations.langgraph._decoder.serialization import MESSAGES
@@ -54,8 +61,11 @@ from statehouse.integrations.langgraph._decoder.steps import (
     is_separate_input,
     pending_messages,
     read_pending,
+    read_tasks,
     read_transitions,
+    task_steps,
 )
+from statehouse.integrations.langgraph._decoder.stored_answers import stored_answers
 from statehouse.integrations.langgraph._decoder.titles import title_of_input
 from statehouse.integrations.langgraph._decoder.unshown import unshown_state
 from statehouse.integrations.langgraph._format.layout import (
@@ -147,6 +157,26 @@ class LangGraphDecoder(Decoder):
             unknown_names=await _omitted_user_names(source, thread, metadata),
             is_typescript=bool(latest and latest.is_typescript),
         )
+
+    async def stored_answers(self, source: Source) -> Sequence[StoredAnswer]:
+        """Read the tasks of the latest checkpoint, and those of the subgraphs that they run."""
+        reader = GraphReader(source, "")
+        head = await reader.latest(1)
+        if head is None or head.loss:
+            return ()
+        transition = await read_tasks(reader, head)
+        paths = await _subgraph_paths(source, [task_steps(transition)])
+        return await stored_answers(source, ["", *paths])
+
+    async def leftovers(self, source: Source, step: Step) -> Leftovers | None:
+        """Return the results that were committed before the checkpoint that started their tasks."""
+        return await leftovers_of(source, step)
+
+    async def add_recorded_calls(
+        self, source: Source, page: Conversation, known: RecordedCalls
+    ) -> None:
+        """Read the records of a saver with `record_requests=True`."""
+        await add_recorded_calls(source, page, known)
 
     async def labels(self, source: Source) -> Labels:
         """Return the metadata and tags of all checkpoints."""
