@@ -31,7 +31,8 @@ from statehouse._client.aio.auth import AsyncAuth
 from statehouse._client.aio.cluster import AsyncCluster
 from statehouse._client.aio.cursors import AsyncCursors
 from statehouse._client.aio.driver import AsyncDriver
-from statehouse._client.aio.effects import Action, AsyncEffects, EffectStore, OnUnknown, attribution
+from statehouse._client.aio.effect_runner import Action, EffectRunner, OnUnknown
+from statehouse._client.aio.effects import AsyncEffects
 from statehouse._client.aio.integrity import AsyncIntegrity
 from statehouse._client.aio.labels import AsyncLabels
 from statehouse._client.aio.leases import AsyncLease, AsyncLeases
@@ -60,6 +61,7 @@ from statehouse._client.calls import (
 )
 from statehouse._client.calls.attachments import Attacher, touch
 from statehouse._client.calls.backfill import BackfillJob
+from statehouse._client.calls.effect_writes import attribution
 from statehouse._client.calls.past import BoundSession, Past
 from statehouse._client.calls.rerun import Backtest
 from statehouse._client.calls.scope import Scope
@@ -2613,9 +2615,9 @@ class AsyncStatehouse:
         """
         holder = self._scope.claims[-1].holder if self._scope.claims else ""
         metadata = attribution(actor or holder, reason, caused_by)
-        store = EffectStore(self._session, self._scope, agent_id, metadata)
+        runner = EffectRunner(self._session, self._scope, agent_id, metadata)
         effect = Effect(run_id, name, key, arguments)
-        return await store.run(effect, action, on_unknown, failures, ttl, type)
+        return await runner.run(effect, action, on_unknown, failures, ttl, type)
 
     # -- Removal and erasure ----------------------------------------------------------------------
 

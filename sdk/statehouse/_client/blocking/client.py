@@ -33,7 +33,8 @@ from statehouse._client.blocking.auth import Auth
 from statehouse._client.blocking.cluster import Cluster
 from statehouse._client.blocking.cursors import Cursors
 from statehouse._client.blocking.driver import Driver
-from statehouse._client.blocking.effects import Action, Effects, EffectStore, OnUnknown, attribution
+from statehouse._client.blocking.effect_runner import Action, EffectRunner, OnUnknown
+from statehouse._client.blocking.effects import Effects
 from statehouse._client.blocking.integrity import Integrity
 from statehouse._client.blocking.labels import Labels
 from statehouse._client.blocking.leases import Lease, Leases
@@ -60,6 +61,7 @@ from statehouse._client.calls import (
 )
 from statehouse._client.calls.attachments import Attacher, touch
 from statehouse._client.calls.backfill import BackfillJob
+from statehouse._client.calls.effect_writes import attribution
 from statehouse._client.calls.past import BoundSession, Past
 from statehouse._client.calls.rerun import Backtest
 from statehouse._client.calls.scope import Scope
@@ -2607,9 +2609,9 @@ class Statehouse:
         """
         holder = self._scope.claims[-1].holder if self._scope.claims else ""
         metadata = attribution(actor or holder, reason, caused_by)
-        store = EffectStore(self._session, self._scope, agent_id, metadata)
+        runner = EffectRunner(self._session, self._scope, agent_id, metadata)
         effect = Effect(run_id, name, key, arguments)
-        return store.run(effect, action, on_unknown, failures, ttl, type)
+        return runner.run(effect, action, on_unknown, failures, ttl, type)
 
     # -- Removal and erasure ----------------------------------------------------------------------
 

@@ -291,7 +291,7 @@ class AsyncSession(Session):
     ) -> AsyncGenerator[Any, None]:
         """Yield the items of the batches that `call(session, *arguments)` yields."""
         self._check_loop()
-        return _flatten(call(self, *arguments))
+        return flatten(call(self, *arguments))
 
     def open_watch(
         self, items: AsyncGenerator[Result, None], start: WatchStart | None
@@ -414,7 +414,8 @@ def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> Non
         loop.call_soon_threadsafe(call)
 
 
-async def _flatten(batches: Batches) -> AsyncGenerator[Any, None]:
+async def flatten(batches: Batches) -> AsyncGenerator[Any, None]:
+    """Yield the items of the batches."""
     async with aclosing(batches):
         async for items in batches:
             for item in items:
