@@ -308,9 +308,10 @@ class Scenarios:
         await self._measure("change.erasure", self._commit(change(erasure={})))
         await self._measure("ErasureWorker.propose_steps", self._erase())
         for agent in ("fork", "second-fork", "a"):
-            await self._measure(
+            removal = await self._measure(
                 f"change.removal of {agent}", self._commit(change(agent, removal={}))
             )
+        await self._call("state.Replay of a removed agent", **AGENT, removed_at=removal.commit_ts)
         await self._trim("RetentionWorker.run after the removal")
         await self._appends_to_existing_keys()
 
