@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -155,7 +156,8 @@ def test_no_form_of_a_planted_call_runs(statehouse, tmp_path, serde, name):
     for version in (1, 2):
         old = {"lc": version, "type": "constructor", "id": [*__name__.split("."), name]}
         data = json.dumps(old | {"kwargs": {"name": str(marker)}}).encode()
-        assert isinstance(saver.serde.loads_typed(("json", data)), dict)
+        with suppress(ValueError):  # How langgraph-checkpoint 4.1 refuses it.
+            assert isinstance(saver.serde.loads_typed(("json", data)), dict)
     assert not marker.exists()
 
     # A serializer that the application has created stays as it is.
