@@ -541,3 +541,19 @@ def test_an_unreachable_database_is_a_retryable_error():
         status, _, written = gateway.error("commit", {"operations": [put("a", "k", 1)]})
         assert gateway.error("/v1/health") == (503, "Unavailable", "no")
     assert (status, written) == (503, "no")
+
+
+def test_only_its_token_renews_or_releases_a_lease(gateway, client):
+    def commit(op, **fields):
+        return {"operations": [{"op": f"{op}_lease", "agent_id": "a", "name": "lock", **fields}]}
+
+    token = gateway.call("commit", **commit("acquire", holder="me", ttl=600))["commit_ts"]
+    assert gateway.error("commit", commit("acquire", holder="you")) == (409, "LeaseHeld", "no")
+    for fields in ({"ttl": 0}, {"ttl": 1e300}, {"holder": "\ud83d"}, {"name": "\ud83d"}):
+        assert gateway.error("commit", commit("acquire", **{"holder": "you"} | fields))[0] == 400
+    for op in ("renew", "release"):
+        assert gateway.error("commit", commit(op, token=0))[0] == 400
+        assert gateway.error("commit", commit(op, token=token + 1)) == (409, "LeaseLost", "no")
+        assert [lease.holder for lease in client.leases.list()] == ["me"]
+        gateway.call("commit", **commit(op, token=token))
+    assert client.leases.list() == []

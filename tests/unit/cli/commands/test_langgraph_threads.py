@@ -133,7 +133,8 @@ def test_resume_code_that_is_run_late_or_twice_answers_no_other_request(ctl, cli
     waiting = ask("9000")
     assert_refused(current)
     assert paid == ["20"]
-    assert inbox_code(ctl) == waiting
+    run(waiting)
+    assert paid == ["20", "9000"]
 
 
 def test_the_resume_code_does_not_guess_the_user_of_a_run_that_named_none(ctl, client):
