@@ -108,6 +108,25 @@ def test_forget_keeps_its_input_when_more_is_selected(open_console, client, agen
     assert len(client.scan_prefix(f"store/{agent_id}", "")) == 2
 
 
+def test_a_folder_is_erased_and_the_memory_of_its_name_is_kept(open_console, client, agent_id):
+    bot = client.with_options(namespace=agent_id)
+    for key in (":kim", "kim/:first"):
+        bot.put("store/notes", key, {"text": "A note."})
+    page = open_console(f"/forget?ns={agent_id}&memories=notes/kim")
+    page.get_by_label("Keep").check()
+    confirm(page)
+    expect(page.locator(".outcome")).to_be_visible()
+    assert bot.list_keys("store/notes") == [":kim"]
+
+
+def test_a_form_whose_dialog_fails_opens_as_a_page(open_console, client, agent_id):
+    client.put(agent_id, "k", 1)
+    page = open_console(f"/key?id={agent_id}&key=k")
+    page.evaluate("() => { window.fetch = () => Promise.reject(new Error('offline')); }")
+    page.get_by_role("link", name="Write…").click()
+    page.wait_for_url("**/change?*")
+
+
 def test_forget_asks_for_the_tenant_of_an_id_that_several_use(open_console, client, agent_id):
     for tenant in ("acme", "globex"):
         chat = Chat(f"{agent_id}-{tenant}", client, metadata={"user_id": agent_id, "org": tenant})
@@ -120,3 +139,42 @@ def test_forget_asks_for_the_tenant_of_an_id_that_several_use(open_console, clie
 
     expect(page.locator(".preview")).to_contain_text(f"{agent_id}-globex")
     expect(page.locator(".preview")).not_to_contain_text("acme")
+
+
+def test_preview_again_keeps_the_choices_edits_and_reason(open_console, client, agent_id):
+    bot = client.with_options(namespace=agent_id)
+    bot.put("store/faq", ":returns", {"text": "Returns take thirty days."})
+    for user, wish in (("ada", "a kettle"), ("bob", "a lamp")):
+        with bot.begin_transaction() as tx:
+            text = tx.get("store/faq", ":returns")["text"]
+            tx.put("store/notes", f":{user}", {"text": f"{text} Wants {wish}."})
+    page = open_console(f"/key?ns={agent_id}&id=store/faq&key=:returns")
+    page.get_by_label("The wrong words").fill("thirty days")
+    page.get_by_role("button", name="Trace", exact=True).click()
+    page.get_by_role("button", name="Repair…").click()
+    page.get_by_text("The same change in").click()
+    page.get_by_label("Skip notes/ada").check()
+    page.get_by_label("Reason").fill("ticket 4711")
+
+    def preview_again(words):
+        page.get_by_label("The right words").fill(words)
+        with page.expect_event("load"):
+            page.get_by_role("button", name="Preview again", exact=True).click()
+        expect(page.get_by_role("alert")).to_have_count(0)
+        expect(page.get_by_label("Skip notes/ada")).to_be_checked()
+        expect(page.get_by_label("Reason")).to_have_value("ticket 4711")
+
+    # What nobody has changed follows the new words.
+    preview_again("ten days")
+    text = page.get_by_label("The new text of faq/returns")
+    expect(text).to_be_visible()
+    expect(text).to_have_value("Returns take ten days.")
+    text.fill("Returns take fourteen days, from delivery.")
+    preview_again("fourteen days")
+    expect(text).to_have_value("Returns take fourteen days, from delivery.")
+    assert "thirty" in bot.get("store/faq", ":returns")["text"]
+    check_page(page, "repair-again")
+    page.get_by_role("button", name="Apply the repair").click()
+    expect(page.locator(".outcome-of-repair")).to_contain_text("Repaired 2 memories")
+    assert "from delivery" in bot.get("store/faq", ":returns")["text"]
+    assert "thirty" in bot.get("store/notes", ":ada")["text"]

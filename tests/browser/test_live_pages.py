@@ -3,6 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 from statehouse.conversations import tag_thread
+from statehouse.integrations.chat import Chat
 
 from statehouse import Statehouse
 from tests.browser.layout import check_page
@@ -147,8 +148,51 @@ def test_an_open_form_survives_a_change_that_needs_a_new_load(open_console, bot)
     bot.put("a", "k", "by the bot")
     expect(page.locator(".paused")).to_contain_text("while you fill in a form")
     expect(page.get_by_label("Reason")).to_have_value("half a thought")
+    for _ in range(3):  # Playwright declines the question each time.
+        page.keyboard.press("Escape")
+    expect(page.get_by_label("Reason")).to_have_value("half a thought")
+    page.once("dialog", lambda question: question.accept())
     page.keyboard.press("Escape")
     expect(page.locator("main")).to_contain_text("by the bot")
+
+
+def test_typing_goes_on_through_a_turn_whose_panel_has_no_field(open_console, bot):
+    chat = Chat("ticket", bot)
+    chat.append({"role": "user", "content": "Where is my parcel?"})
+    chat.append({"role": "assistant", "content": "It takes thirty days."})
+    page = open_live(open_console, bot, f"/agent?id={chat.agent_id}")
+    words = page.get_by_role("textbox", name="The wrong words")
+    words.press_sequentially("thirty ")
+    chat.append({"role": "user", "content": "And my refund?"})
+    expect(page.locator(".paused")).to_contain_text("while you fill in a form")
+    page.keyboard.type("days")
+    expect(words).to_have_value("thirty days")
+    words.clear()
+    words.blur()
+    expect(page.locator(".transcript")).to_contain_text("And my refund?")
+
+
+def test_a_page_follows_a_writer_through_a_failover(open_console, fresh_cluster):
+    cluster = fresh_cluster()
+    with running_console(cluster.endpoints) as address, Statehouse(cluster.endpoints) as client:
+        client.put("a", "k", "before")
+        page = open_console("/agents", address=address)
+        expect(page.locator("tbody tr")).to_have_count(1)
+        page.get_by_label("Name prefix").fill("half a na")
+        page.evaluate("window.isSameLoad = true")
+        # Both the leader and the node that streams the changes are lost, in one of the rounds.
+        for number in (1, 2, 3):
+            eventually(cluster.leader)
+            cluster.kill(number)
+            client.put(f"without-{number}", "k", number)
+            expect(page.locator("tbody tr")).to_have_count(1 + number)
+            expect(page.locator(".health")).to_contain_text("2 of 3 nodes")
+            cluster.restart(number)
+            expect(page.locator(".health")).to_contain_text("3 of 3 nodes, leader")
+        expect_fresh(page)
+        expect(page.get_by_label("Name prefix")).to_have_value("half a na")
+        assert page.evaluate("window.isSameLoad")
+        page.close()
 
 
 def test_the_cluster_page_lists_a_problem_that_begins_while_it_is_open(open_console, fresh_cluster):
@@ -172,3 +216,17 @@ def test_a_date_under_until_includes_that_day(open_console, bot):
     # The clocks went forward on that day.
     expect(page.locator("[name=since]")).to_have_value("2026-03-29 00:00+01:00")
     expect(page.locator("[name=until]")).to_have_value("2026-03-30 00:00+02:00")
+
+
+def test_named_days_are_the_browsers_and_a_pasted_id_loses_its_spaces(open_console, bot):
+    page = open_console(f"/threads?ns={bot.namespace}", timezone_id="Asia/Tokyo")
+    page.clock.set_fixed_time("2026-03-01T20:00:00Z")
+    page.click("details.filters summary")
+    page.fill("[name=since]", " Yesterday")
+    page.fill("[name=until]", "today")
+    page.get_by_label("Metadata").fill(" user_id = ada ")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Apply").click()
+    expect(page.locator("[name=since]")).to_have_value("2026-03-01 00:00+09:00")
+    expect(page.locator("[name=until]")).to_have_value("2026-03-03 00:00+09:00")
+    assert "where=user_id%3Dada&" in page.url

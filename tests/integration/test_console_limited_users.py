@@ -1,6 +1,8 @@
 """A user with few grants starts where there is something to read, and reaches all of it."""
 
 import re
+import subprocess
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -56,6 +58,19 @@ def test_only_lists_move_to_the_readable_namespace(secure):
         # A link to an agent must not open its namesake.
         refusal = browser.get("/agent?id=ticket")
         assert (refusal.status, link_in(refusal.text, ">support<")) == (403, "/?ns=support")
+
+
+def test_a_namespace_that_the_user_may_not_read_is_not_called_empty(secure):
+    with console_of(secure, "newcomer", "fresh/mine-*") as browser:
+        for path in ("/", "/threads", "/inbox", "/memories", "/runs", "/agents", "/removed"):
+            assert browser.get(path).status == browser.get(f"{path}?ns=support").status == 403
+            assert browser.get(f"{path}?ns=fresh").status == 200
+    command = [sys.executable, "-m", "statehouse.cli", "--url", secure.nodes[0].client_address]
+    command += ["--credentials", str(secure.directory / "certs/newcomer.toml")]
+    for arguments in (["agents"], ["threads", "--inbox"]):
+        refused = subprocess.run([*command, *arguments], capture_output=True, check=False)
+        assert (refused.stdout, b"may not read" in refused.stderr) == (b"", True)
+    assert b"No thread" in subprocess.check_output([*command, "--namespace", "fresh", "threads"])
 
 
 def test_a_user_who_may_read_an_empty_namespace_stays_in_it(secure):

@@ -6,7 +6,7 @@ The first replica is started with the admin's credentials, which it must never u
 import re
 import signal
 import ssl
-from contextlib import closing
+from contextlib import closing, contextmanager
 from urllib.parse import urlencode
 
 import pytest
@@ -225,6 +225,48 @@ def test_console_stays_ready_without_a_leader(tmp_path):
             assert console.request("/v1/health").status == 200
             page = console.request("/cluster", cookie=log_in(console, token))
             assert (page.status, "statehousenoleader" in str(page.body)) == (200, True)
+
+
+@pytest.mark.slow
+def test_a_long_outage_leaves_the_cluster_page_and_nothing_else(tmp_path):
+    flags = ("--max-stale-read-time", "2")
+    with SecureCluster(tmp_path, nodes=2, clients="both", flags=flags) as cluster:
+        with cluster.client() as admin:
+            admin.auth.set_user("admin", ["admin"])
+            admin.with_options(namespace="payroll").put("a", "k", 1)
+        token, revoked = (cluster.create_user(name, roles=["reader"]) for name in ("ada", "bob"))
+        survivor, other = cluster.nodes
+        certs, address = cluster.directory / "certs", survivor.client_address
+        options = "--tls-cert", f"{certs}/n1/node.crt", "--tls-key", f"{certs}/n1/node.key"
+        tls = ssl.create_default_context(cadata=cluster.credentials()["ca"])
+
+        @contextmanager
+        def started():
+            ca = {"STATEHOUSE_CA": str(certs / "ca.crt"), "STATEHOUSE_TIMEOUT": "3"}
+            with running_gateway(address, "--console", *options, **ca) as gateway:
+                yield Gateway(gateway.console_url.removesuffix("/"), tls=tls)
+
+        with started() as console, cluster.client() as admin:
+            cookie, revoked_cookie = log_in(console, token), log_in(console, revoked)
+            assert b"payroll" in console.request("/agents", cookie=cookie).body
+            admin.auth.revoke_token(revoked.split("_")[1])
+            cluster.wait_for(admin, admin.head().commit_ts)
+            other.signal(signal.SIGKILL)
+            refusal = eventually(
+                lambda: (page := console.request("/agents", cookie=cookie)).status == 503 and page
+            )
+            assert b'href="/cluster"' in refusal.body
+            with started() as restarted:
+                for replica in (console, restarted):
+                    page = replica.request("/cluster", cookie=cookie)
+                    assert page.status == 200
+                    assert b"payroll" not in page.body
+                    assert "n2 unreachable" in text_of(page.body.decode())
+                assert restarted.request("/agents", cookie=cookie).status == 503
+            # Without a leader, the node cannot tell an unknown token from a new one.
+            refusal = console.request("/cluster", cookie=revoked_cookie)
+            assert (refusal.status, b"Commits" in refusal.body) == (503, False)
+            assert console.request("/cluster").status == 401
 
 
 def test_health_needs_no_login_and_follows_the_cluster(secure, replicas):

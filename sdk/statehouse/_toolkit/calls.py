@@ -24,6 +24,7 @@ from statehouse._client.calls import (
     replay,
     selection,
     skims,
+    undo,
 )
 from statehouse._client.calls.rerun_diffs import ATTRIBUTES_KEY as ATTRIBUTES_KEY
 from statehouse._client.calls.search import search
@@ -42,15 +43,18 @@ from statehouse._client.calls.transactions.own_writes import OwnWrite as OwnWrit
 from statehouse._client.calls.transactions.own_writes import SearchOverlay as SearchOverlay
 from statehouse._client.calls.transactions.own_writes import incremented as incremented
 from statehouse._client.calls.transactions.own_writes import record_of as record_of
+from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session import diversion
 from statehouse._client.session.drivers import AsyncCleanup
 from statehouse._client.wire import decode, requests
 from statehouse._client.wire.commits import key_address as key_address
 from statehouse._client.wire.requests import RollbackGuard as RollbackGuard
 from statehouse._shared import markers
+from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse._values.codec import Encoded
 from statehouse.errors import ConflictError, RerunError
+from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.models.history import FieldBlame, Head
 from statehouse.models.merge import Merge, Resolver
@@ -300,6 +304,17 @@ async def merge_approved(
         approve=approve,
     )
     return await session_of(client).run(merging.merge_agents, request)
+
+
+@for_both_clients
+async def check_rollback(client: AsyncStatehouse, /, plan: RollbackPlan) -> None:
+    """Raise what `tooling.apply_rollback` would raise before it commits. Nothing is written."""
+    roll_back = partial(undo.roll_back, spares_other_keys=True, dry_run=True)
+
+    def begin(_: object) -> BaseTransaction:
+        return BaseTransaction(client.namespace, None, None, ())
+
+    await session_of(client).run(roll_back, begin, client.namespace, plan, {})
 
 
 async def set_label_if_version(

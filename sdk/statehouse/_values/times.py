@@ -1,7 +1,7 @@
 """Parses the times that people type."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 from statehouse._values.formatting import AGE
@@ -44,6 +44,17 @@ def time_in(text: str, now: datetime) -> datetime | None:
         return timestamp if timestamp.tzinfo else timestamp.astimezone()
     except (OverflowError, OSError, ValueError):
         raise InvalidRequestError(f"{text!r} is out of range") from None
+
+
+def day_in(text: str, now: datetime) -> datetime | None:
+    """Return the first instant of "today" or "yesterday" in the local time zone, or else None.
+
+    `time_in` does not know these words, because a point in history may be a label of that name.
+    """
+    days_ago = {"today": 0, "yesterday": 1}.get(text.lower())
+    if days_ago is None:
+        return None
+    return datetime.combine(now.astimezone().date() - timedelta(days_ago), time.min).astimezone()
 
 
 def unix_time_in(number: int) -> datetime | None:

@@ -222,7 +222,7 @@ def dollars(amount: float) -> str:
 
 def ago(timestamp: datetime, now: datetime) -> Markup:
     """Format a relative time, which the browser keeps up to date."""
-    return _time(timestamp, "ago", f"{span((now - timestamp).total_seconds())} ago")
+    return _time(timestamp, "ago", f"{span((now - timestamp).total_seconds(), is_age=True)} ago")
 
 
 def clock(timestamp: datetime, now: datetime) -> Markup:

@@ -21,7 +21,13 @@ from urllib.parse import parse_qsl
 import msgspec
 from starlette.responses import RedirectResponse, Response
 
-from statehouse import ConflictError, InvalidRequestError, StatehouseError
+from statehouse import (
+    ConflictError,
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    StatehouseError,
+)
 from statehouse._values import codec
 from statehouse.console.formatting import number_in
 from statehouse.console.request_context import RequestContext
@@ -33,6 +39,9 @@ FIELDS_MAX: Final = 4096
 VISIBILITY_TIMEOUT_S: Final = 1.0
 ROWS_SHOWN: Final = 200
 """How many keys of a plan are listed."""
+
+MISTYPED: Final = (InvalidRequestError, NotFoundError, PermissionDeniedError)
+"""What a wrong id, label or commit raises."""
 
 Form = dict[str, str]
 T = TypeVar("T")
@@ -106,6 +115,15 @@ async def preview(
         return {"served_at": 0, "failure": str(failure)}
 
 
+def refused_query(
+    context: RequestContext, template: str, error: StatehouseError, **variables: Any
+) -> Response:
+    """Render a page with only its form, as it was typed, and the error beside it."""
+    status = {NotFoundError: 404, PermissionDeniedError: 403}
+    code = next((code for kind, code in status.items() if isinstance(error, kind)), 400)
+    return context.page(template, status=code, error=str(error), **variables)
+
+
 def shown_at(form: Form) -> int:
     """Return the commit at which a form's page was read. Raises InvalidRequestError without one."""
     commit_ts = number_in(form.get("served_at", ""))
@@ -155,7 +173,8 @@ async def read_fields(context: RequestContext, fields_max: int = FIELDS_MAX) -> 
         fields = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=fields_max)
     except ValueError as error:
         raise InvalidRequestError(f"the form cannot be read: {error}") from None
-    return dict(fields)
+    form = context.request.state.form = dict(fields)  # An error page offers to send it again.
+    return form
 
 
 def parsed_value(text: str) -> Any:

@@ -19,9 +19,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from statehouse import AsyncStatehouse, StatehouseError
+from statehouse import AsyncStatehouse, StatehouseError, UnavailableError
 from statehouse.console import nodes
 from statehouse.console.auth import is_static, local_url
+from statehouse.console.namespaces import Namespaces
 from statehouse.console.permissions import read_access
 from statehouse.console.request_context import TEMPLATES, Console
 from statehouse.errors import NotAuthenticatedError
@@ -31,6 +32,9 @@ LendClient = Callable[[str], AbstractAsyncContextManager[tuple[AsyncStatehouse, 
 
 _FORM_BYTES_MAX: Final = 64 * 1024
 _FORM_TIMEOUT_S: Final = 10.0
+_UNCHECKED_EVENT: Final = "retry: 2000\nevent: unchecked\ndata: {}\n\n"
+_CHECK_TIMEOUT_S: Final = 1.0
+"""How long the Cluster page waits for a check that a node without a leader may keep refusing."""
 _STATUS_AGE_MAX_S: Final = 5.0
 """Longer than an open page's polls take, so that its requests do not wait for one."""
 
@@ -50,6 +54,21 @@ class _Login:
         user = (await read_access(self.console.client, has_leader=has_leader)).user
         if user != self.console.user:
             self.console = replace(self.console, user=user, actor=user)
+
+    async def check_for_cluster_page(self) -> Console:
+        """Like `check`, but it is enough that a node tells the token its status.
+
+        After a long time without a leader, nodes answer nothing else. The console that is returned
+        then has nothing that was read earlier.
+        """
+        await self._poll(_STATUS_AGE_MAX_S)
+        with contextlib.suppress(UnavailableError, TimeoutError):
+            async with asyncio.timeout(None if self.console.nodes.leader else _CHECK_TIMEOUT_S):
+                await self.check(_STATUS_AGE_MAX_S)
+            return self.console
+        responding = (node.address for node in self.console.nodes.members if node.status)
+        await self.console.client.cluster.status(next(responding, None) or None)
+        return replace(self.console, namespaces=Namespaces())
 
     async def watch(self) -> None:
         """Keep checking the token during a long request, and end its streams once it is invalid."""
@@ -128,26 +147,33 @@ class LoginMiddleware:
         if not token:
             return _login_page(next_url)
         try:
-            login = await stack.enter_async_context(self._login(token))
+            checked = self._login(token, is_for_cluster_page=request.scope["path"] == "/cluster")
+            login, console = await stack.enter_async_context(checked)
         except StatehouseError as error:
             if request.scope["path"] == "/events" and not isinstance(error, NotAuthenticatedError):
                 # After an error status, a browser would never reconnect.
-                return Response("retry: 2000\n\n", media_type="text/event-stream")
+                return Response(_UNCHECKED_EVENT, media_type="text/event-stream")
             return _login_page(next_url, error)
-        request.state.console, request.state.user = login.console, login.console.user
+        request.state.console, request.state.user = console, console.user
         stack.callback(asyncio.create_task(login.watch()).cancel)
         return self._app
 
     @contextlib.asynccontextmanager
-    async def _login(self, token: str) -> AsyncIterator[_Login]:
+    async def _login(
+        self, token: str, *, is_for_cluster_page: bool = False
+    ) -> AsyncIterator[tuple[_Login, Console]]:
         async with self._lend_client(token) as (client, cache):
             if _Login not in cache:
                 cache[_Login] = _Login(self._new_console(client))
             login: _Login = cache[_Login]
-            await login.check(_STATUS_AGE_MAX_S)
+            if is_for_cluster_page:
+                console = await login.check_for_cluster_page()
+            else:
+                await login.check(_STATUS_AGE_MAX_S)
+                console = login.console
             self._requests[token, login] += 1
             try:
-                yield login
+                yield login, console
             finally:
                 self._requests -= Counter([(token, login)])
 
@@ -156,8 +182,8 @@ class LoginMiddleware:
         form = await _read_form(request)
         token, next_url = _pasted_token(form.get("token", "")), form.get("next", "/")
         try:
-            async with self._login(token) as login:
-                request.state.user = login.console.user
+            async with self._login(token) as (_, console):
+                request.state.user = console.user
         except StatehouseError as error:
             return _login_page(next_url, error)
         response = RedirectResponse(local_url(next_url), 303)

@@ -6,6 +6,7 @@ from typing import Final
 from statehouse.models import ExplainedCommit, Explanation, Read
 
 DEPTH_MAX: Final = 2
+_RELATIONS_SHOWN: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +20,15 @@ class Cause:
     """Whether the commit was already expanded earlier in the list."""
     agent: tuple[str, str] | None
     """The namespace and id of an agent that it wrote to, unless the user may read none."""
+
+    @property
+    def without_writer(self) -> dict[str, list[str]]:
+        """The keys that it read and that lead to no commit, as `absent` or `trimmed` ones."""
+        keys: dict[str, list[str]] = {}
+        for read in self.commit.reads:
+            if not read.commit_ts:
+                keys.setdefault("trimmed" if read.version else "absent", []).append(read.key)
+        return keys
 
 
 def list_causes(explanation: Explanation) -> list[Cause]:
@@ -46,13 +56,14 @@ def list_causes(explanation: Explanation) -> list[Cause]:
                 if read.version:
                     reads.setdefault(writer.commit_ts, read)
         for commit_ts, relations in causes.items():
-            add(
-                explanation.commits[commit_ts],
-                depth + 1,
-                ", ".join(relations),
-                reads.get(commit_ts),
-            )
+            add(explanation.commits[commit_ts], depth + 1, _listed(relations), reads.get(commit_ts))
 
     if explanation.root is not None:
         add(explanation.root, 0, "", explanation)
     return entries
+
+
+def _listed(relations: list[str]) -> str:
+    """Join the first relations. A scan reads up to 100 keys, which the commit's panel lists."""
+    others = len(relations) - _RELATIONS_SHOWN
+    return ", ".join(relations[:_RELATIONS_SHOWN]) + (f", and {others} more" if others > 0 else "")

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from statehouse import (
     AsyncStatehouse,
+    InvalidRequestError,
     KeyVersion,
     Operation,
     PermissionDeniedError,
@@ -349,6 +350,12 @@ class NamespaceView:
         return await self.decode(conversations.decode_commits, agent_id, events)
 
     # -- Relations ------------------------------------------------------------------------------
+
+    async def has_agent(self, name: str) -> bool:
+        """Return whether a text names an agent that has a commit, and that the user may read."""
+        with suppress(InvalidRequestError, PermissionDeniedError):  # Not every text is a name.
+            return bool(name and await self.events(name, limit=1, preview_bytes=0))
+        return False
 
     async def lineage(self, agent_id: str, *, forks: bool = False) -> Lineage:
         """Return the agent's ancestors, and with `forks` its forks too."""

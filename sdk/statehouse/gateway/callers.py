@@ -58,15 +58,16 @@ class Callers:
         own_token: str | None,
         *,
         screen: TokenScreen | None = None,
-        stale: bool = False,
+        by_status: bool = False,
     ) -> None:
         """`connect` creates a token's client. `own_token` is set if the database has no users.
 
         `screen` sees each new token first, and is closed with this object.
-        With `stale`, a node without a leader may check the tokens.
+        With `by_status`, a token is checked by a status request, which a node answers even after a
+        long time without a leader. The logins then do not know their users.
         """
         self._screen = screen
-        self._stale = stale
+        self._by_status = by_status
         self._connect = connect
         self._own_token = own_token
         self._logins: OrderedDict[str, Login] = OrderedDict()
@@ -143,8 +144,11 @@ class Callers:
             self._dereference(self._logins.popitem(last=False)[1])
 
     async def _user_of(self, client: AsyncStatehouse) -> str:
-        # Any user may ask.
-        return (await client.with_options(stale=self._stale).auth.check_access("read")).user
+        # Any user may ask either.
+        if self._by_status:
+            await client.cluster.status()
+            return ""
+        return (await client.auth.check_access("read")).user
 
     def _dereference(self, login: Login) -> None:
         login.references -= 1

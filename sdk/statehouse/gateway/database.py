@@ -87,7 +87,9 @@ class Database:
     ) -> AsyncIterator["LendClient"]:
         """Open the cache of the clients of the console's users."""
         screen = TokenScreen(self._cluster)
-        callers = Callers(partial(self.console_client, namespace), None, screen=screen, stale=True)
+        callers = Callers(
+            partial(self.console_client, namespace), None, screen=screen, by_status=True
+        )
         try:
             await self._probe(warn)
             yield partial(_lend_client, callers, namespace)

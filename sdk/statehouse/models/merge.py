@@ -57,6 +57,7 @@ class Merge(Model):
         written: The keys written or deleted in the target.
         conflicts: The unresolved conflicts. Empty except in a dry run.
         commit_ts: The merge commit, or None for a dry run or if there was nothing to merge.
+        too_large: In a dry run, why the same merge would raise `TooLargeError`. Otherwise empty.
     """
 
     source: str
@@ -68,6 +69,7 @@ class Merge(Model):
     written: tuple[MergedKey, ...]
     conflicts: tuple[MergeConflict, ...]
     commit_ts: int | None
+    too_large: str = ""
 
     def to_dict(self) -> dict[str, Any]:
         """Return the merge as a JSON-compatible dict, omitting absent values."""

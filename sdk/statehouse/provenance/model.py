@@ -225,6 +225,7 @@ class AffectedThread(Model):
         is_uncertain: As for a `Copy`. It is always True if only a search found the text in a turn.
         unconfirmed_answers: The answers that only a search found. They have the same words, but
             may mean something else.
+        is_erased: Whether an erasure has left none of its messages.
     """
 
     namespace: str
@@ -238,6 +239,7 @@ class AffectedThread(Model):
     is_origin: bool
     is_uncertain: bool
     unconfirmed_answers: tuple[Answer, ...] = ()
+    is_erased: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,6 +278,11 @@ class Customer:
     def first_answer(self) -> Answer | None:
         """The first of `answers`, or else of `unconfirmed_answers`."""
         return next(iter(self.answers or self.unconfirmed_answers), None)
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether all their threads were erased."""
+        return all(thread.is_erased for thread in self.threads)
 
     @property
     def is_only_mentioned(self) -> bool:

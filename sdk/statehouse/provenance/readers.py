@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.progress import ignore_progress
 from statehouse.conversations.model import AgentCommit
-from statehouse.models.events import Read
+from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_cache import ThreadCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn
@@ -29,16 +29,19 @@ class Reader:
         users: The ids of the users of its turn.
         writes: The memories and other keys that it wrote, or its turn did after the version
             was written, including background work. They may not depend on the version.
+        is_erased: Whether all that it wrote to its thread or agent has been erased.
     """
 
     commit: AgentCommit
     users: tuple[str, ...]
     writes: tuple[MemoryVersion, ...]
+    is_erased: bool = False
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the commit's fields, `users` and `writes`, as a JSON-compatible dict."""
+        """Return the commit's fields, and the others, as a JSON-compatible dict."""
         writes = [version.to_dict() for version in self.writes]
-        return self.commit.to_dict() | {"users": list(self.users), "writes": writes}
+        own = {"users": list(self.users), "writes": writes, "is_erased": self.is_erased}
+        return self.commit.to_dict() | own
 
 
 @for_both_clients
@@ -56,8 +59,12 @@ async def describe_readers(client: AsyncStatehouse, readers: Sequence[AgentCommi
     threads = ThreadCache(client, end_ts=head.commit_ts, gaps=Gaps(), progress=ignore_progress)
     writes_by_commit: dict[int, list[Read]] = {}
     turn_by_commit: dict[int, ThreadTurn | None] = {}
+    erased_commits = set()
     for reader in readers:
-        written = await _written_in_commit(client, reader)
+        events = await _events_of(client, reader)
+        if _is_erased(reader, events):
+            erased_commits.add(reader.commit_ts)
+        written = [version for event in events for version in versions_written_by(event)]
         turn = await _turn_of(threads, reader, written)
         writes_by_commit[reader.commit_ts] = written
         turn_by_commit[reader.commit_ts] = turn
@@ -75,13 +82,13 @@ async def describe_readers(client: AsyncStatehouse, readers: Sequence[AgentCommi
             written = [write for write in written if write.commit_ts > reader.read.commit_ts]
         writes = await read_values(client, written)
         users = await threads.users_of(turn) if turn else ()
-        described.append(Reader(commit=reader, users=users, writes=tuple(writes)))
+        described.append(Reader(reader, users, tuple(writes), reader.commit_ts in erased_commits))
     return described
 
 
-async def _written_in_commit(client: AsyncStatehouse, reader: AgentCommit) -> list[Read]:
-    """Return a commit's writes. One request covers a namespace, if the caller may read it all."""
-    written: list[Read] = []
+async def _events_of(client: AsyncStatehouse, reader: AgentCommit) -> list[ReplayEvent]:
+    """Return a commit's events. One covers a namespace, if the caller may read it all."""
+    events = []
     covered: set[tuple[str, str]] = set()
     for namespace, agent_id in ((reader.namespace, reader.agent_id), *reader.other_agents):
         if (namespace, agent_id) in covered:
@@ -90,8 +97,15 @@ async def _written_in_commit(client: AsyncStatehouse, reader: AgentCommit) -> li
         event = await event_at(scoped, reader.commit_ts, agent_id)
         if event is not None:
             covered.update((namespace, operation.agent_id) for operation in event.operations)
-            written += versions_written_by(event)
-    return written
+            events.append(event)
+    return events
+
+
+def _is_erased(reader: AgentCommit, events: Sequence[ReplayEvent]) -> bool:
+    operations = [operation for event in events[:1] for operation in event.operations]
+    own = [item for item in operations if item.agent_id == reader.agent_id and item.key]
+    values = [item for item in own if not item.deleted]
+    return bool(values) and all(item.erased for item in values)
 
 
 async def _turn_of(

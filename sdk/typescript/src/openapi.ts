@@ -2026,6 +2026,7 @@ export interface components {
             drafts: components["schemas"]["Answer"][];
             /** @enum {unknown} */
             exposure: "read" | "same_words" | "told" | "unknown" | "waiting";
+            is_erased: boolean;
             is_origin: boolean;
             is_uncertain: boolean;
             namespace: string;
@@ -2323,6 +2324,8 @@ export interface components {
         /**
          * Merge
          * @description What a merge wrote. `commit_ts` is null for a dry run, or if there was nothing to merge.
+         *
+         *     In a dry run, `too_large` says why the merge would not fit in one commit. Otherwise it is empty.
          */
         Merge: {
             base_agent_id: string;
@@ -2333,6 +2336,7 @@ export interface components {
             source_ts: number;
             target: string;
             target_ts: number;
+            too_large: string;
             written: components["schemas"]["MergedKey"][];
         };
         /**

@@ -50,6 +50,10 @@ def test_spans_are_short(seconds, text):
     assert formatting.span(seconds) == text
 
 
+def test_a_span_under_ten_seconds_keeps_a_decimal():
+    assert list(map(formatting.span, (1, 1.44, 9.94, 9.96))) == ["1.0 s", "1.4 s", "9.9 s", "10 s"]
+
+
 def test_time_on_another_day_includes_the_date():
     now = datetime(2026, 3, 2, 12, 0, tzinfo=UTC)
     assert ">11:59:00</time>" in formatting.clock(now - timedelta(minutes=1), now)

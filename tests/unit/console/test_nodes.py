@@ -43,6 +43,7 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
     cluster.changes["n3"] = {"leader_name": ""}
     asyncio.run(nodes.poll())
     assert (nodes.health, nodes.is_healthy) == ("1 of 3 nodes, no leader: read-only", False)
+    assert [node.name for node in nodes.members] == ["n1", "n2", "n3"]
     assert not nodes.has_quorum
     assert [node.problem for node in nodes.members] == [
         "no connection to n1",

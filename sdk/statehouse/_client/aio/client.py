@@ -2250,7 +2250,7 @@ class AsyncStatehouse:
             source_at: Merge the source as of this point. Defaults to now.
             atomic: If False, use several transactions when one is not enough. Call `merge` again to
                 finish an interrupted merge.
-            dry_run: Only report what would be written, and the conflicts.
+            dry_run: Only report what would be written, the conflicts, and whether it is too large.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 

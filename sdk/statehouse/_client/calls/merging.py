@@ -19,11 +19,11 @@ from statehouse._client.algorithms.merge.ancestry import (
     fork_point,
     ranges_by_base,
 )
-from statehouse._client.algorithms.merge.steps import MergeStep, merge_steps
+from statehouse._client.algorithms.merge.steps import SPLIT_ADVICE, MergeStep, merge_steps
 from statehouse._client.algorithms.merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._client.calls import history, ownership, partial_names, reads
 from statehouse._client.calls.transactions.idempotency import StepKey, check_unused, step_key
-from statehouse._client.calls.transactions.sending import committed
+from statehouse._client.calls.transactions.sending import check_size, committed
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session
@@ -131,26 +131,33 @@ class _MergeState:
             self._session, "merge", (request.namespace, request.target), source, names
         )
         outcome = merge(keys, request.choices)
+        attachments = self._attachments(outcome.written)
+        plan_steps = partial(
+            merge_steps,
+            outcome.written,
+            Ancestor(source, self._keys),
+            request.target,
+            earlier_merges,
+            namespace=request.namespace,
+            atomic=request.atomic,
+            attachments=attachments,
+            reserved=len(self._ownerships),
+        )
         if request.dry_run:
-            return self._result(base, source, head_ts, outcome)
+            result = self._result(base, source, head_ts, outcome)
+            try:
+                for step in plan_steps():
+                    self._check_size(step, attachments, head_ts)
+            except errors.TooLargeError as error:
+                return replace(result, too_large=str(error))
+            return result
         if outcome.conflicts:
             raise self._conflict_error(outcome)
         if request.approve is not None:
             request.approve(outcome)
         if keys:
-            attachments = self._attachments(outcome.written)
             await self._keep_shared_ttls(outcome.written, target)
-            steps = merge_steps(
-                outcome.written,
-                Ancestor(source, self._keys),
-                request.target,
-                earlier_merges,
-                namespace=request.namespace,
-                atomic=request.atomic,
-                attachments=attachments,
-                reserved=len(self._ownerships),
-            )
-            for step in steps:
+            for step in plan_steps():
                 await self._commit(step, attachments, base, source, head_ts)
         return self._result(base, source, head_ts, outcome)
 
@@ -363,6 +370,30 @@ class _MergeState:
             if key not in in_target.ttls:
                 del self._source_ttls[key]
 
+    def _buffer(
+        self, tx: BaseTransaction, step: MergeStep, attachments: dict[str, bytes], head_ts: int
+    ) -> None:
+        target = self._request.target
+        for merged in step.written:
+            if merged.value is ABSENT:
+                tx.delete(target, merged.key, if_unchanged_since=head_ts)
+            else:
+                ttl = self._source_ttls.get(merged.key)
+                value = Attached(merged.value, attachments.get(merged.key, b""))
+                tx.write(target, merged.key, value, ttl=ttl, if_unchanged_since=head_ts)
+
+    def _check_size(self, step: MergeStep, attachments: dict[str, bytes], head_ts: int) -> None:
+        """Raise TooLargeError if a step's values do not fit in its commit."""
+        tx = BaseTransaction(self._request.namespace, None, None, ())
+        try:
+            self._buffer(tx, step, attachments, head_ts)
+            check_size(tx)
+        except errors.TooLargeError as error:
+            _add_advice(error)
+            raise
+        finally:
+            tx._abort_on_error()
+
     async def _commit(
         self,
         step: MergeStep,
@@ -375,13 +406,7 @@ class _MergeState:
         metadata = _metadata(request.metadata, base, source)
         tx = BaseTransaction(request.namespace, None, metadata, request.claims)
         tx._idempotency_key = _key(request)
-        for merged in step.written:
-            if merged.value is ABSENT:
-                tx.delete(request.target, merged.key, if_unchanged_since=head_ts)
-            else:
-                ttl = self._source_ttls.get(merged.key)
-                value = Attached(merged.value, attachments.get(merged.key, b""))
-                tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=head_ts)
+        self._buffer(tx, step, attachments, head_ts)
         for label in step.labels:
             tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))
         for declaration in self._ownerships:
@@ -390,13 +415,16 @@ class _MergeState:
         try:
             self._commit_ts = await committed(self._session, tx, "the merge", advice)
         except errors.TooLargeError as error:
-            if error.limit_name in ("transaction_bytes_max", "upload_bytes_max"):
-                advice = "merge with atomic=False, or one prefix= at a time"
-                error.args = (f"the merge does not fit into one transaction ({error}); {advice}",)
+            _add_advice(error)
             raise
         self._written += step.written
         names = [label.name for label in step.labels]
         versions.update(zip(names, tx.versions[len(step.written) :], strict=False))
+
+
+def _add_advice(error: errors.TooLargeError) -> None:
+    if error.limit_name in ("transaction_bytes_max", "upload_bytes_max"):
+        error.args = (f"the merge does not fit into one transaction ({error}); {SPLIT_ADVICE}",)
 
 
 def changed_keys(theirs: Diff, ours: Diff) -> Iterator[KeyValues]:

@@ -14,14 +14,8 @@ from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import attributes as wire_attributes
 from statehouse._client.wire import requests
-from statehouse._values import codec
 from statehouse._values.embedding import Attached
-from statehouse.limits import (
-    METADATA_CAUSES_MAX,
-    TRANSACTION_BYTES_MAX,
-    TRANSACTION_OPERATIONS_MAX,
-    UPLOAD_BYTES_MAX,
-)
+from statehouse.limits import METADATA_CAUSES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.attributes import Attributes
 from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import ReplayEvent
@@ -134,18 +128,10 @@ async def plan_rollback(
     return plan
 
 
-def check_key_count(plan: RollbackPlan) -> None:
+def _check_key_count(plan: RollbackPlan) -> None:
     """Raise TooLargeError if a plan has more keys than one commit can write."""
     if (count := len(plan.changes)) > TRANSACTION_OPERATIONS_MAX:
         raise _too_large(plan, "transaction_operations_max", TRANSACTION_OPERATIONS_MAX, count)
-
-
-def check_value_bytes(plan: RollbackPlan) -> None:
-    """Raise TooLargeError if a plan's values alone are more than one commit can hold."""
-    restored = (change.before for change in plan.changes if change.key not in plan.expired)
-    size_bytes = sum(codec.encode(record.value).size_bytes for record in restored if record)
-    if size_bytes > UPLOAD_BYTES_MAX + TRANSACTION_BYTES_MAX:
-        raise _too_large(plan, "upload_bytes_max", UPLOAD_BYTES_MAX, size_bytes)
 
 
 def _too_large(
@@ -168,10 +154,12 @@ async def roll_back(
     plan: RollbackPlan,
     metadata: Mapping[str, Any],
     spares_other_keys: bool,
+    dry_run: bool = False,
 ) -> int | None:
     """Commit a plan, unless a key with its prefix was written since it was made.
 
     With `spares_other_keys`, only the plan's own keys count, where they can be restored alone.
+    With `dry_run`, it raises as it would before sending the commit, and writes nothing.
     """
     if not plan.changes:
         return None
@@ -179,7 +167,7 @@ async def roll_back(
     agent, before = (namespace, agent_id), (agent_id, plan.at)
     operation: GenericOperation = "partial rollback" if plan.prefix else "rollback"
     declarations = await ownership.check_copy(session, operation, agent, before, keys)
-    check_key_count(plan)
+    _check_key_count(plan)
     attributes = {} if plan.prefix else await _attributes_of_owned_keys(session, namespace, plan)
     causes = [change.before.commit_ts for change in plan.changes if change.before is not None]
     tx = begin(_with_defaults(metadata, f"rollback to commit {plan.at}", causes))
@@ -195,6 +183,9 @@ async def roll_back(
         await _write_back(session, tx, before, keys, declarations, advice)
         if attributes:
             tx.set_attributes(agent_id, attributes)
+        if dry_run:
+            sending.check_size(tx)
+            return None
         return await sending.commit(session, tx)
     except (errors.TooLargeError, errors.TransactionAbortedError) as error:
         cause = error.cause if isinstance(error, errors.TransactionAbortedError) else error

@@ -51,6 +51,8 @@ def find(settings: Settings, conditions: tuple[str, ...], limit: int, **options:
             raise click.UsageError(f"{condition!r} is not NAME=VALUE; example: user_id=u217")
         where.setdefault(name, []).append(value)
     agents = for_display(settings.client.find_agents(where, limit=limit + 1, **options))
+    if not agents:
+        settings.require_readable()
     headers = ("AGENT", "UPDATED", "ATTRIBUTES")
     settings.show_table(headers, agents[:limit], _row, empty="No agent matches.")
     if len(agents) > limit:

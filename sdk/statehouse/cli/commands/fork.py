@@ -94,6 +94,8 @@ def merge(
             merged,
             "\n".join([*_summary(merged, options["dry_run"]), *_format_conflicts(conflicts)]),
         )
+        if merged.too_large:
+            output.fail(merged.too_large)
     if conflicts:
         outcome = "batches that were already merged remain" if no_atomic else "nothing was written"
         output.fail(f"merge conflict: {outcome}; use --strategy to resolve it")

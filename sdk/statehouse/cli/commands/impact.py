@@ -110,6 +110,8 @@ def _lines(page: Impact[AgentCommit], readers: Sequence[provenance.Reader]) -> I
 def _reader_lines(reader: provenance.Reader, namespace: str) -> Iterator[str]:
     commit = reader.commit
     header = _header(reader, commit.namespace, commit.agent_id, namespace)
+    if reader.is_erased:
+        header += "  (erased)"
     if commit.steps:
         header = "  ".join([header, *format_login(commit.login)])
     for step in commit.steps:
@@ -128,6 +130,8 @@ def _reader_lines(reader: provenance.Reader, namespace: str) -> Iterator[str]:
     metadata = format_metadata(commit.metadata, commit.login)
     for agent_namespace, agent_id in agents[:_AGENTS_SHOWN_MAX]:
         written = _written_text(agent_id, keys_by_agent.get((agent_namespace, agent_id), []))
+        if reader.is_erased and (agent_namespace, agent_id) == agents[0]:
+            written += " (erased)"
         yield "  ".join([_header(reader, agent_namespace, agent_id, namespace), written, *metadata])
     if omitted := agents[_AGENTS_SHOWN_MAX:]:
         yield f"  and to {counted(len(omitted), 'more agent')}; `-o json` lists all"

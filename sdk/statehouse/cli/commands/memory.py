@@ -68,6 +68,8 @@ def list_memories(settings: Settings, path: str, **options: Any) -> None:
     page = browsing.browse(settings.client, parse_namespace(path), **options)
     namespaces = [f"{namespace_name(namespace)}/" for namespace in page.namespaces]
     items = {memory_name(page.agent_id, item.key): item for item in page.items}
+    if not (namespaces or items):
+        settings.require_readable()
     if settings.json or not (namespaces or items):
         records = [{"name": name, **item.to_dict()} for name, item in items.items()]
         document = {"namespaces": namespaces, "memories": records, "next": page.next}

@@ -66,7 +66,7 @@ def rollback(
 def _show_rollback(settings: Settings, plan: RollbackPlan) -> None:
     """Show a plan as a diff from now to its result, and fail if it is known not to commit."""
     # Slow to import.
-    from statehouse._client.calls.undo import check_key_count, check_value_bytes
+    from statehouse._toolkit.calls import check_rollback
     from statehouse.conversations._threads.redaction import for_display
     from statehouse.models.diff import Diff, KeyChange
 
@@ -78,7 +78,4 @@ def _show_rollback(settings: Settings, plan: RollbackPlan) -> None:
     diff = for_display(Diff(settings.namespace, agent, agent, plan.as_of, plan.at, tuple(keys)))
     summary = f"would change {counted(len(keys), 'key')}; nothing was written"
     settings.show(diff.to_dict() | {"commit_ts": None}, "\n".join([*diff.lines(), summary]))
-    for ownership in settings.client.ownerships.list(agent):
-        ownership.check("partial rollback" if plan.prefix else "rollback", agent, plan.keys)
-    check_key_count(plan)
-    check_value_bytes(plan)
+    check_rollback(settings.client, plan)

@@ -125,6 +125,8 @@ def keys(settings: Settings, agent: str, **options: Any) -> None:
 def agents(settings: Settings, **options: Any) -> None:
     """List the agents of the namespace."""
     names = settings.client.list_agents(**options)
+    if not names:
+        settings.require_readable()
     kind = "removed agents" if options["removed"] else "agents"
     if options["prefix"] or options["after"]:
         kind = f"matching {kind}"

@@ -119,15 +119,18 @@ def threads(
             raise click.UsageError("use --thread ID [--path PATH] with --search, and no filter")
         _search_one(settings, agent, path, TextQuery(search), limit)
     elif options["export"]:
+        settings.require_readable()
         source = click.get_current_context().get_parameter_source("limit")
         count = None if source is ParameterSource.DEFAULT else limit
         export = export_runs if options["runs"] else export_transcripts
         if last := export(settings.client, arguments, count):
             _note_next_page(last)
     elif search is not None:
+        settings.require_readable()
         with_memories = not (thread_filter or options["cursor"])
         _search_all(settings, arguments, TextQuery(search), limit, with_memories)
     else:
+        settings.require_readable()
         _note_incomplete_copy(settings)
         find = overview.find_stopped if inbox else find_threads
         found = find(settings.client, limit=limit + 1, **arguments)
@@ -331,7 +334,8 @@ def _cells(thread: Thread) -> list[str]:
 def _status(thread: Thread) -> str:
     if thread.status != "unfinished":
         return thread.status or "-"
-    return f"unfinished ({span((datetime.now(UTC) - thread.last_activity).total_seconds())} ago)"
+    age_s = (datetime.now(UTC) - thread.last_activity).total_seconds()
+    return f"unfinished ({span(age_s, is_age=True)} ago)"
 
 
 def _heading(thread: Thread) -> str:

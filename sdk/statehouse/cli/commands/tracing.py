@@ -466,6 +466,8 @@ def _customer_line(customer: Customer, known_origins: set[str]) -> str:
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     if others:
         parts.append(f"and {counted(others, 'other thread')}")
+    if customer.is_erased:
+        parts.append("(erased)")
     if customer.is_guess:
         parts.append("(guessed)")
     answers = customer.answers

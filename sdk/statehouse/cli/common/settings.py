@@ -127,6 +127,12 @@ class Settings:
 
         require_agent(self.client, agent)
 
+    def require_readable(self) -> None:
+        """Raise PermissionDeniedError if a list is empty only because the user may read nothing."""
+        from statehouse.conversations._threads.existence import require_readable
+
+        require_readable(self.client)
+
     def show(self, document: Any, text: str) -> None:
         """Print `document` with `-o json`, otherwise `text`."""
         if self.json:

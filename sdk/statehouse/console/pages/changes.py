@@ -17,6 +17,7 @@ from statehouse._toolkit.calls import set_label_if_version
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback
+from statehouse.console.queries import open_view
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._threads import overview
@@ -274,6 +275,8 @@ async def show(context: RequestContext) -> Response:
     change = CHANGES.get(context.text("do"))
     if change is None:
         raise InvalidRequestError("there is no such form; start from an agent's page")
+    if context.request.method == "GET" and context.number("at"):
+        (await open_view(context.client, context.namespace)).point(context.number("at"))
 
     async def apply(context: RequestContext, form: Form) -> Response:
         return await change.run(context, form, forms.metadata(context, form))

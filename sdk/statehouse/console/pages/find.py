@@ -34,14 +34,14 @@ async def _address(context: RequestContext, query: str) -> str:
         return await _commit_address(context, view, int(commit[1]))
     if condition := await _condition(view, query):
         return context.link("threads", where=condition)
-    # A number is more often an order than a name. The search page links to what else it may be.
+    if await view.has_agent(query):
+        return context.link("agent", id=query)
+    # A number is more often an order than a run. The search page links to what else it may be.
     if number_in(query) is not None:
         return context.link("threads", q=query)
     with suppress(InvalidRequestError, PermissionDeniedError):  # Not every text is a valid name.
         if await _is_run(view, query):
             return context.link("run", run=query)
-        if await view.events(query, limit=1, preview_bytes=0):
-            return context.link("agent", id=query)
     if await has_threads(view):
         return context.link("threads", q=query)
     return context.link("agents", prefix=query)
@@ -66,7 +66,7 @@ async def _commit_address(context: RequestContext, view: NamespaceView, at: int)
 
 async def _condition(view: NamespaceView, query: str) -> str:
     """Return the filter of the threads that have the query as their user, or as NAME=VALUE."""
-    name, _, value = query.partition("=")
+    name, _, value = map(str.strip, query.partition("="))
     for metadata in (*({user: query} for user in user_metadata()), {name: value}):
         # A filter on a pair that is not indexed would scan all threads.
         if Labels.of([metadata]).indexed_pairs():

@@ -37,6 +37,7 @@ async def show(context: RequestContext) -> Response:
     return context.page(
         "impact.html",
         agent_id=agent_id,
+        erased={reader.commit.commit_ts for reader in described if reader.is_erased},
         impact=impact,
         key=key,
         labels=dict(zip(threads, labels, strict=True)),

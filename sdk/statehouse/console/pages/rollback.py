@@ -5,7 +5,8 @@ from typing import Any
 
 from starlette.responses import Response
 
-from statehouse import ConflictError, InvalidRequestError
+from statehouse import ConflictError, InvalidRequestError, TooLargeError
+from statehouse._toolkit.calls import check_rollback
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
@@ -30,7 +31,14 @@ async def preview(context: RequestContext, draft: Draft) -> dict[str, Any]:
         plan = await tooling.plan_rollback(context.text("id"), required_commit_ts(context))
         if not plan.changes:
             await require_agent(context.client, context.text("id"))
+        refusal = None
+        try:
+            await check_rollback(context.client, plan)
+        except InvalidRequestError as error:
+            refusal = error
         return {
+            "refusal": str(refusal or ""),
+            "is_too_large": isinstance(refusal, TooLargeError),
             "change_count": len(plan.changes),
             "changes": plan.changes[: forms.ROWS_SHOWN],
             "expired": plan.expired,

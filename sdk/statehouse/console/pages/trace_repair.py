@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from statehouse import InvalidRequestError, StatehouseError, provenance
 from statehouse.console import formatting
-from statehouse.console.forms import FORM_BYTES_MAX, metadata, read_form
+from statehouse.console.forms import FORM_BYTES_MAX, Form, metadata, read_form
 from statehouse.console.investigations import Investigation, Preview, Repair
 from statehouse.console.pages import trace as trace_page
 from statehouse.console.request_context import RequestContext
@@ -64,7 +64,7 @@ async def _preview_or_apply(
         if form["reject"] in shown.plan.guesses:
             await investigation.decide(context.client, form["reject"], {form["reject"]: False})
             error = investigation.verdict_error
-    elif shown and is_current:
+    elif shown and is_current and "previews" not in form:
         try:
             if await _apply(context, investigation, shown, form):
                 return trace_page.redirect(context, investigation)
@@ -75,10 +75,11 @@ async def _preview_or_apply(
     trace = await trace_page.finished_trace(context, investigation)
     if trace is None:
         return trace_page.redirect(context, investigation)
-    if shown is None or shown.trace.commit_ts != trace.commit_ts:
+    is_same_trace = shown is not None and shown.trace.commit_ts == trace.commit_ts
+    if not is_same_trace:
         plan = None  # Something in it may have been erased.
     if plan is None:
-        if "plan" in form and not is_rejecting:
+        if "plan" in form and not (is_rejecting or (is_current and "previews" in form)):
             error = error or "That preview is out of date, so nothing was written. Check this one."
         replacement = form.get("replacement", "").strip() or None
         statement = form.get("statement", "").strip() or None
@@ -93,13 +94,13 @@ async def _preview_or_apply(
             investigation.preview = Preview(plan, trace, replacement, statement)
         except StatehouseError as rejection:
             error = str(rejection)
+            plan = shown.plan if shown and is_current and is_same_trace else None
 
     entered = form if plan and form.get("plan") == plan.id else {}
-    if shown and plan and is_rejecting:
-        entered = _carried_over(form, shown.plan, plan)
-        error = error or _lost_edits_notice(
-            _choices_in(form, shown.plan), _choices_in(entered, plan)
-        )
+    if shown and plan and is_current and plan is not shown.plan:
+        entered, lost = _carried_over(form, shown.plan, plan)
+        if lost and not error:
+            error = f"This has changed the preview of {', '.join(lost)}. Enter your edit again."
     variables = {
         "distinct_changes": plan.distinct_changes if plan else (),
         "editable": _editable(plan) if plan else set(),
@@ -107,6 +108,7 @@ async def _preview_or_apply(
         "error": error,
         "form": form,
         "plan": plan,
+        "preview": investigation.preview,
         "skip_field": _skip_field,
         "trace": trace,
         "writable": await trace_page.writable(context, plan.changes if plan else ()),
@@ -138,37 +140,52 @@ async def _apply(
     return True
 
 
-def _carried_over(form: dict[str, str], old: RepairPlan, new: RepairPlan) -> dict[str, str]:
-    """Return a form's choices and edits as the fields of the plan that follows a rejection."""
-    choices = _choices_in(form, old)
-    old_texts = {change.name: change.texts for change in old.changes}
-    entered: dict[str, str] = {}
+def _carried_over(form: dict[str, str], old: RepairPlan, new: RepairPlan) -> tuple[Form, list[str]]:
+    """Return a form's choices and edits as the fields of a later plan, and whose edits are lost."""
+    earlier: dict[str, tuple[Change, str, dict[str, str]]] = {}
+    for index, distinct in enumerate(old.distinct_changes):
+        action, edits = form.get(f"action-{index}", "skip"), _edits_in(form, index, distinct)
+        for change in distinct.changes:
+            is_excepted = _skip_field(change) in form
+            earlier[change.name] = (change, "skip", {}) if is_excepted else (change, action, edits)
+
+    entered, lost = Form(), []
     for index, distinct in enumerate(new.distinct_changes):
-        skipped = [row for row in distinct.changes if choices.actions.get(row.name) == "skip"]
-        if len(skipped) == len(distinct.changes):
-            entered[f"action-{index}"] = "skip"
-            continue
-        entered.update(dict.fromkeys(map(_skip_field, skipped), "on"))
-        change = next(row for row in distinct.changes if choices.actions.get(row.name) != "skip")
-        if change.texts != old_texts.get(change.name):
-            continue  # The rejection was about this memory, so it starts from the default again.
-        entered[f"action-{index}"] = choices.actions[change.name]
-        edits = choices.edits.get(change.name, {})
+        choices = {}
+        for change in distinct.changes:
+            before, action, edits = earlier.get(change.name, (change, change.action, {}))
+            if _wrong_parts(change) != _wrong_parts(before) and action != "skip":
+                lost += [change.name] if edits else []
+                action, edits = change.action, {}
+            elif not edits and _takes_new_default(before, change, action, form):
+                action = change.action
+            choices[change.name] = action, edits
+        skipped = [change for change in distinct.changes if choices[change.name][0] == "skip"]
+        if len(skipped) < len(distinct.changes):
+            entered.update(dict.fromkeys(map(_skip_field, skipped), "on"))
+        kept = {name: choice for name, choice in choices.items() if choice[0] != "skip"}
+        # One row has one action and one set of texts, also if its memories had several rows.
+        action, edits = next(iter((kept or choices).values()))
+        lost += [name for name, (_, own) in kept.items() if own and own != edits]
+        entered[f"action-{index}"] = action
         for position, text in enumerate(distinct.texts):
             if text.id in edits:
                 entered[f"edit-{index}-{position}"] = edits[text.id]
-    return entered
+    return entered, lost
 
 
-def _lost_edits_notice(before: _Choices, after: _Choices) -> str:
-    """Return a warning about the edits that no longer fit after a rejection, or "" if all do."""
-    lost = []
-    for name, edits in before.edits.items():
-        if name in after.actions and after.edits.get(name) != edits:
-            lost.append(name)
-    if not lost:
-        return ""
-    return f"Rejecting the guess changed the preview of {', '.join(lost)}. Enter your edit again."
+def _wrong_parts(change: Change) -> list[tuple[str, list[str]]]:
+    """Return what an edit was made for: each text and its wrong sentences, but not the new ones."""
+    return [(text.id, [sentence.old for sentence in text.sentences]) for text in change.texts]
+
+
+def _takes_new_default(before: Change, now: Change, action: str, form: Form) -> bool:
+    """Whether an action is no longer offered, or was only a default that has now changed."""
+    if action not in now.options and action != "replace":
+        return True
+    if "uncertain" in form and now.group == "uncertain":  # The button that replaces all of them.
+        return action == before.action
+    return action == before.action and before.options.keys() != now.options.keys()
 
 
 def _skip_field(change: Change) -> str:

@@ -1,4 +1,4 @@
-// Keeps a person's work in the forms that change data.
+// Keeps a person's work in forms.
 
 // -- A form is sent once. The browser would show the answer to a second click, which finds the
 // change already made and reports a failure.
@@ -34,3 +34,28 @@ document.addEventListener("submit", (event) => {
   preview.click();
   preview.removeAttribute("formaction");
 });
+
+// -- A new preview of a repair takes the choices, edits and reason of the present one along.
+document.querySelector(".right-texts")?.addEventListener("formdata", ({ formData }) => {
+  const choices = document.querySelector("form.choices");
+  if (!choices) return;
+  formData.set("previews", "1");  // otherwise these fields would apply the repair
+  for (const [name, value] of new FormData(choices)) if (!formData.has(name)) formData.append(name, value);
+});
+
+// -- A pasted id often has spaces around it. A field that the page filled in keeps its exact name.
+document.addEventListener("submit", ({ target }) => {
+  for (const field of target.querySelectorAll("input:not([type])")) {
+    if (field.value === field.defaultValue) continue;
+    field.value = field.name === "where" ? field.value.trim().replace(/\s*=\s*/, "=") : field.value.trim();
+  }
+}, { capture: true });
+
+// -- A field that takes only its suggestions says so itself.
+document.addEventListener("input", ({ target }) => {
+  if (!target.matches("[data-listed]")) return;
+  const isListed = [...target.list.options].some(({ value }) => value === target.value.trim());
+  target.setCustomValidity(isListed ? "" : "There is none of that name. Choose one from the list.");
+});
+
+document.querySelector("[data-back]")?.addEventListener("click", () => history.back());

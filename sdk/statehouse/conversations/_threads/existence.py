@@ -1,4 +1,4 @@
-"""Tells a mistyped id from an agent that is merely empty."""
+"""Tells a mistyped id, or a forbidden namespace, from one that is merely empty."""
 
 from __future__ import annotations
 
@@ -21,3 +21,12 @@ async def require_agent(client: AsyncStatehouse, /, agent_id: str, *, stale: boo
         raise NotFoundError(
             f"agent {agent_id!r} not found in namespace {client.namespace!r}; check both names"
         )
+
+
+@for_both_clients
+async def require_readable(client: AsyncStatehouse, /) -> None:
+    """Raise PermissionDeniedError if the user may read no agent of the client's namespace.
+
+    Most lists leave out what the user may not read, so such a namespace would seem empty.
+    """
+    await client.activity.recent_agents(limit=1)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from typing import Any, Final, Self
 
-from statehouse._values.times import time_in
+from statehouse._values.times import day_in, time_in
 from statehouse.conversations._decoding.tagging import check_status
 from statehouse.conversations.users import User, users_of
 from statehouse.errors import InvalidRequestError
@@ -24,7 +24,8 @@ class ThreadFilter:
         tag: Tags.
         framework: Such as `langgraph`.
         status: `waiting` or `failed`.
-        since: The earliest last activity: a date, a time, or an age such as `1h ago`.
+        since: The earliest last activity: a date, a time, `today`, `yesterday`, or an age
+            such as `1h ago`.
         until: The latest last activity, exclusive.
 
     Raises:
@@ -41,7 +42,7 @@ class ThreadFilter:
 
     def __post_init__(self) -> None:
         # Converting the conditions validates them. No age reaches too far back from this time.
-        self._converted(now=datetime.max.replace(tzinfo=UTC))
+        self._converted(now=datetime(9999, 1, 1, tzinfo=UTC))
 
     def __bool__(self) -> bool:
         return bool(self.query())
@@ -138,7 +139,9 @@ def _parse_time(text: str, *, now: datetime) -> datetime | None:
     """Return the time that a date, a time or an age stands for, or None if the text is empty."""
     if not text:
         return None
-    time = time_in(text, now)
+    time = day_in(text.strip(), now) or time_in(text.strip(), now)
     if time is None:
-        raise InvalidRequestError(f'{text!r} is not a time; examples: 2026-03-01, "1h ago"')
+        raise InvalidRequestError(
+            f'{text!r} is not a time; examples: 2026-03-01, yesterday, "1h ago"'
+        )
     return time

@@ -116,7 +116,10 @@ class MergeConflict(_ConflictSides):
 
 @like(models.Merge)
 class Merge:
-    """What a merge wrote. `commit_ts` is null for a dry run, or if there was nothing to merge."""
+    """What a merge wrote. `commit_ts` is null for a dry run, or if there was nothing to merge.
+
+    In a dry run, `too_large` says why the merge would not fit in one commit. Otherwise it is empty.
+    """
 
     written: list[MergedKey]
     conflicts: list[MergeConflict]

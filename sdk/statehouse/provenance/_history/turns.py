@@ -242,6 +242,13 @@ class ThreadHistory:
     losses: set[Placeholder]
     is_deleted: bool
 
+    @property
+    def is_erased(self) -> bool:
+        """Whether an erasure has left none of its messages."""
+        texts = (item.message.text for turn in self.turns for item in turn.messages)
+        has_erasure = any(loss.reason == "erased" for loss in self.losses)
+        return has_erasure and all(isinstance(text, Placeholder) for text in texts)
+
     def is_inherited(self, commit_ts: int) -> bool:
         """Return whether a commit was made in the thread that this one is a fork of."""
         return self.fork is not None and commit_ts <= self.fork.forked_at

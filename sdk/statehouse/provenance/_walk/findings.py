@@ -228,6 +228,7 @@ class Findings:
             is_origin=not self._origin_turns.isdisjoint(turns),
             is_uncertain=history in self._uncertain or history in self._unconnected,
             unconfirmed_answers=tuple(sorted(shown.unconfirmed_answers, key=answer_order)),
+            is_erased=history.is_erased,
         )
 
 

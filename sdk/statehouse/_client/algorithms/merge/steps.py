@@ -20,6 +20,7 @@ new commit.
 """
 
 _KEY_OVERHEAD_BYTES: Final = 64
+SPLIT_ADVICE: Final = "merge with atomic=False (--no-atomic), or one prefix= (--prefix) at a time"
 
 
 class MergeStep(NamedTuple):
@@ -102,10 +103,9 @@ def _separator(last: str, next_key: str) -> str:
 def _check_capacity(count: int, capacity: int) -> None:
     if count <= capacity:
         return
-    advice = "merge with atomic=False, or one prefix= at a time"
     raise TooLargeError(
         f"the merge writes {count} keys, but in addition to its labels a transaction holds at"
-        f" most {capacity} (transaction_operations_max); {advice}",
+        f" most {capacity} (transaction_operations_max); {SPLIT_ADVICE}",
         "transaction_operations_max",
         TRANSACTION_OPERATIONS_MAX,
         count + TRANSACTION_OPERATIONS_MAX - capacity,

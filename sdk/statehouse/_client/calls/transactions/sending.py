@@ -6,7 +6,13 @@ from contextlib import suppress
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
-from statehouse._client.calls.transactions import lease_blocks, outside_reads, retry_keys, slips
+from statehouse._client.calls.transactions import (
+    lease_blocks,
+    outside_reads,
+    retry_keys,
+    slips,
+    uploads,
+)
 from statehouse._client.calls.transactions.commit import pending_commit
 from statehouse._client.calls.transactions.idempotency import IdempotencyKey, note_commit
 from statehouse._client.calls.transactions.transaction import (
@@ -65,6 +71,11 @@ async def committed(session: Session, tx: BaseTransaction, subject: str, advice:
     except errors.OutcomeUnknownError as error:
         text = f"{subject} may or may not have been committed; {advice} ({error.cause})"
         raise errors.OutcomeUnknownError(text, error.cause, error.is_final) from None
+
+
+def check_size(tx: BaseTransaction) -> None:
+    """Raise TooLargeError if a transaction's writes do not fit in one commit. Nothing is sent."""
+    uploads.extract(_fields(tx))
 
 
 async def _fences(session: Session, tx: BaseTransaction) -> Sequence[lease_blocks.Block]:
