@@ -32,9 +32,12 @@ class ClockSample(NamedTuple):
         A response that waited for 20 s on a slow link allows for a clock that is 20 s off. It must
         not replace a precise sample which it agrees with.
         """
-        new, old = self.offset(0, 0.0), earlier.offset(0, 0.0)
-        is_more_precise = new.max_s - new.min_s <= old.max_s - old.min_s
-        return is_more_precise or new.min_s > old.max_s or new.max_s < old.min_s
+        if self.received_at - self.requested_at <= earlier.received_at - earlier.requested_at:
+            return True
+        elapsed_s = (self.clock_us - earlier.clock_us) / 1e6
+        elapsed_s_min = self.requested_at - earlier.received_at
+        elapsed_s_max = self.received_at - earlier.requested_at
+        return not elapsed_s_min <= elapsed_s <= elapsed_s_max
 
 
 class TimedRounds:

@@ -32,7 +32,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 def is_skewed(offset: ClockOffset) -> bool:
     """Whether a member's clock disagrees with the leader's, however slow its response was."""
-    return abs(offset.proven_s) > CLOCK_DIFFERENCE_S_MAX
+    return offset.min_s > CLOCK_DIFFERENCE_S_MAX or offset.max_s < -CLOCK_DIFFERENCE_S_MAX
 
 
 def correction_s(offsets: Collection[ClockOffset], voter_count: int) -> float:
@@ -121,7 +121,8 @@ class ClusterClock:
     def before_sleep_us(self) -> int | None:
         """Return the time up to which a host that keeps falling asleep may trim, or else None."""
         with self._lock:
-            return self._jumps.before_sleep_us(self._read())
+            # Every commit asks, and reading the time compares the clocks of all members.
+            return self._jumps.before_sleep_us(self._read()) if self._jumps.has_doubted else None
 
     def catch_up_us(self, last_commit_us: int) -> int | None:
         """Return the time as of which retention may run while a jump is distrusted.

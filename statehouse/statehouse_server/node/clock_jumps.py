@@ -98,6 +98,11 @@ class ClockJumps:
         """Return the earliest jump whose hour has not passed."""
         return next(self._recent(now_us), None)
 
+    @property
+    def has_doubted(self) -> bool:
+        """If not, `before_sleep_us` is None, even right after a new jump."""
+        return self._doubt_began_us is not None
+
     def before_sleep_us(self, now_us: int) -> int | None:
         """Return the time up to which a host that keeps falling asleep may trim, or else None.
 

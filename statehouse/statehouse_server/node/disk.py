@@ -156,11 +156,11 @@ class DiskPressure(NamedTuple):
 
 def disk_pressure(status: Status) -> DiskPressure | None:
     """Return None while the leader and a quorum have enough disk space."""
+    names = tuple([each.name for each in status.members if not each.has_disk_space and each.voter])
+    if not names:
+        return None
     voters = [member for member in status.members if member.voter]
     voters_with_space = [member for member in voters if member.has_disk_space]
-    if len(voters_with_space) == len(voters):
-        return None
-    names = tuple([member.name for member in voters if not member.has_disk_space])
     has_quorum = len(voters_with_space) > len(voters) // 2
     if has_quorum and status.name not in names:
         return None

@@ -20,6 +20,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice, repeat, takewhile
+from operator import methodcaller
 from threading import Lock
 from typing import Final, NamedTuple
 
@@ -38,6 +39,7 @@ _LOGGED_DROPS_MAX: Final = 1024
 _REPLACED_PAGES_MAX: Final = 512
 """The small pages that one read replaces by a larger one."""
 _FORK_OR_REMOVAL: Final = terminated(system_records.FORK), terminated(system_records.REMOVED)
+_is_fork_or_removal: Final = methodcaller("endswith", _FORK_OR_REMOVAL)
 _AFTER_ALL: Final = b"\xff"
 
 
@@ -179,9 +181,8 @@ class PagePool:
                 self._drop_range(commit_ts, prefix, is_erasure=True)
             for agent in trimmed:
                 self._drop_past(agent)
-            for row_key in written:
-                if row_key.endswith(_FORK_OR_REMOVAL):
-                    self._drop_range(commit_ts, agent_of(row_key), is_erasure=False)
+            for row_key in filter(_is_fork_or_removal, written):
+                self._drop_range(commit_ts, agent_of(row_key), is_erasure=False)
             for layer in tuple(self._present.values()):
                 for row_key in written:
                     index = bisect_left(layer.ends, row_key)

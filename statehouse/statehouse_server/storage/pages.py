@@ -7,6 +7,7 @@ A position is a row key, and a read continues after it. Only the start of a scop
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import chain, islice
 from typing import Final
 
 from statehouse_server.core.keys import (
@@ -36,6 +37,7 @@ _SHORT_PAGE_ROWS: Final = 32
 """The least that a backward read asks for."""
 _PAGE_PATHS: Final = 64
 """Each path takes a seek, and a write drops their page."""
+_SMALL_SCOPE_KEYS: Final = 32
 _BYTES_PER_PAUSE: Final = 32 * 1024
 """The read of the records pauses by their number."""
 _REREAD_KEYS_MAX: Final = 4
@@ -77,6 +79,14 @@ class PageReader:
     def is_pooled(self, scope: Scope, pages_max: int) -> bool:
         """Whether the pool has all of a scope, in at most so many pages."""
         return self._pool.has_range(Keys.of(scope), *_bounds(scope), self._at, pages_max)
+
+    def is_small(self, scope: Scope) -> bool:
+        """Whether the scope of one agent has only ever had a few keys. Forks count as large."""
+        start = _bounds(scope)[0]
+        keys = chain.from_iterable(self._rows.batches(Table.LATEST, start, start))
+        if len(list(islice(keys, _SMALL_SCOPE_KEYS + 1))) > _SMALL_SCOPE_KEYS:
+            return False
+        return len(self._lineage.segments(scope.namespace, scope.agent_id, self._at, None)) == 1
 
     @property
     def has_room(self) -> bool:

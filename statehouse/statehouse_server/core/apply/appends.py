@@ -38,10 +38,9 @@ class Positions:
 
     def note_write(self, agent: bytes, key: str) -> None:
         """Takes note of a write of the transaction, other than an append."""
-        prefix, suffix = key[:-APPEND_SUFFIX_LENGTH], key[-APPEND_SUFFIX_LENGTH:]
-        match = _SUFFIX.fullmatch(suffix.encode())
+        match = _SUFFIX.fullmatch(key[-APPEND_SUFFIX_LENGTH:].encode())
         if match and int(match[1]) < _POSITION_MAX:
-            start = agent + escaped(prefix)
+            start = agent + escaped(key[:-APPEND_SUFFIX_LENGTH])
             self._after_written[start] = max(int(match[1]) + 1, self._after_written.get(start, 0))
 
     def next(self, agent: bytes, prefix: str) -> int:

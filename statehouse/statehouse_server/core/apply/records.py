@@ -28,6 +28,9 @@ class Records:
         self._batch_keys: list[bytes] = []
         """The keys of `_batch_versions`, sorted."""
         self._puts_scanned = 0
+        self._batch_rows: dict[bytes, bytes] = {}
+        """By record key. Far cheaper to fill than `_batch_versions`, and more often needed."""
+        self._puts_read = 0
 
     def at(self, key: bytes, commit_ts: int) -> Version | None:
         """Returns the last version of a key up to `commit_ts`, or None."""
@@ -42,12 +45,13 @@ class Records:
 
     def row(self, key: bytes, commit_ts: int, version: int) -> bytes:
         """Returns the record row of a version that must exist."""
+        row_key = record_key(key, commit_ts, version)
         if commit_ts > self._stored_through:
-            # Usually the last one. Search instead of indexing: removals leave gaps in the numbers.
-            versions = reversed(self._new_versions(key))
-            row = next((row for latest, row in versions if latest[0] == version), None)
+            unread, self._puts_read = self._puts[self._puts_read :], len(self._puts)
+            self._batch_rows |= {key: row for table, key, row in unread if table == Table.RECORDS}
+            row = self._batch_rows.get(row_key)
         else:
-            row = self._rows.get(Table.RECORDS, record_key(key, commit_ts, version))
+            row = self._rows.get(Table.RECORDS, row_key)
         if row is None:
             raise InvariantViolation(f"version {version} of key {names(key)} is not in the store")
         return row

@@ -29,6 +29,8 @@ _RULES_KEY = ".statehouse/rules"
 _NO_METADATA = Metadata()
 _NO_INDEXES: frozenset[int] = frozenset()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
+_VERSION, _ABSENT = Expectation.VERSION.value, Expectation.ABSENT.value
+_UNCHANGED_SINCE = Expectation.UNCHANGED_SINCE.value
 
 
 def transaction_from_wire(
@@ -159,11 +161,11 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
     field_name = message.WhichOneof("expected")
     match field_name:
         case "version":
-            expectation, number = Expectation.VERSION, message.version
+            expectation, number = _VERSION, message.version
         case "unchanged_since":
-            expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
+            expectation, number = _UNCHANGED_SINCE, message.unchanged_since
         case "absent" if message.absent:
-            expectation, number = Expectation.ABSENT, 0
+            expectation, number = _ABSENT, 0
         case "lease":
             key = core_records.LEASE + message.key
             held = Expectation.HELD.value
@@ -177,13 +179,13 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
             assert_never(field_name)
     if message.key == _RULES_KEY and not message.agent_id:
         # The rules are the keys of one system agent, so this is a condition on that whole agent.
-        return Precondition(message.namespace, core_records.RULES, "", expectation.value, number)
+        return Precondition(message.namespace, core_records.RULES, "", expectation, number)
     if core_records.is_system_record(message.agent_id, message.key):
         # Only valid if the transaction writes that system record, and then it is redundant.
         raise invalid_argument(
             f"preconditions[{index}] names a key with a control character; remove it"
         )
-    return Precondition(message.namespace, message.agent_id, message.key, expectation.value, number)
+    return Precondition(message.namespace, message.agent_id, message.key, expectation, number)
 
 
 def _range(message: state_pb2.KeyRange) -> KeyRange:

@@ -282,6 +282,7 @@ def sorted_by_n(rows, descending):
 def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 5)
     monkeypatch.setattr(pages, "_PAGE_PATHS", 3)
+    monkeypatch.setattr(pages, "_SMALL_SCOPE_KEYS", 3)
     monkeypatch.setattr(pages, "_REREAD_KEYS_MAX", 1)
     monkeypatch.setattr(page_pool, "_MARKS_MAX", 3)
     monkeypatch.setattr(page_pool, "_LOGGED_WRITES_MAX", 30)
@@ -305,6 +306,18 @@ def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
             assert pool.counts.evictions or pool_bytes != 40_000
 
     run(scenario)
+
+
+@on_a_node
+async def test_a_search_for_the_newest_pools_only_a_small_scope(served):
+    await served.commit(*(("a", f"few/{n:02}", "1") for n in range(32)))
+    await served.commit(*(("a", f"many/{n:02}", "1") for n in range(33)))
+    counts = served.files.store.page_pool.counts
+    for prefix, hits_and_misses in (("many/", (0, 0)), ("few/", (1, 1))):
+        for _ in range(2):
+            newest = await select(served, prefix=prefix, newest=True, limit=1)
+            assert keys_of(newest) == [f"{prefix}00"]
+        assert (counts.hits, counts.misses) == hits_and_misses
 
 
 @on_a_node

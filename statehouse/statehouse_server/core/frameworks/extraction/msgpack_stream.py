@@ -46,9 +46,11 @@ class ByteStream:
 
     def peek(self, size: int) -> bytes:
         """Returns the next bytes without consuming them; fewer only at the end."""
-        while len(self._data) - self._offset < size and (part := next(self._parts, b"")):
-            self._data, self._offset = self._data[self._offset :] + part, 0
-        return self._data[self._offset : self._offset + size]
+        data = self._data[self._offset : self._offset + size]
+        while len(data) < size and (part := next(self._parts, b"")):
+            self._data, self._offset = data + part, 0
+            data = self._data[:size]
+        return data
 
     def read(self, size: int) -> bytes:
         """Raises ValueError if fewer bytes are left."""

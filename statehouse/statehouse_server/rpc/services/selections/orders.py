@@ -22,6 +22,7 @@ _WINDOW_GROWTH: Final = 4
 _WINDOW_PART_BYTES: Final = 64 * 1024
 _RANK_BYTES: Final = 100
 _PATHS_PER_PART: Final = 64
+_to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 _NEWEST_RANKS: Final = Column(
     "newest",
@@ -81,12 +82,17 @@ class _Newest:
             best.add(ranks if after is None else [rank for rank in ranks if rank > after])
 
     def add_agent(self, scan: AgentScan) -> Steps:
-        reader = self._source.reader
-        is_cheap = scan.scope.is_whole_key or reader.is_pooled(scan.scope, _PAGES_BEFORE_WINDOWS)
-        if not (is_cheap or scan.after) and (yield from self._add_windows(scan.scope)):
+        if not self._prefers_pages(scan) and (yield from self._add_windows(scan.scope)):
             return
-        for span in reader.spans(scan):
+        for span in self._source.reader.spans(scan):
             yield from (None,) if span is None else self.add(span, self.best)
+
+    def _prefers_pages(self, scan: AgentScan) -> bool:
+        reader, scope = self._source.reader, scan.scope
+        if scan.after or scope.is_whole_key or reader.is_pooled(scope, _PAGES_BEFORE_WINDOWS):
+            return True
+        # An agent searches the same few memories before each call of its model.
+        return reader.has_room and reader.is_small(scope)
 
     def _add_windows(self, scope: Scope) -> Generator[Pause, None, bool]:
         """Tries ever more of the rows that were written last. Returns whether that was enough.
@@ -231,7 +237,7 @@ def _reply(
     if len(hits) > end > 0:
         selected.next.CopyFrom(_position(hits[end - 1].row_key))
         if values:
-            selected.next.value = json.dumps(values[end - 1], ensure_ascii=False)
+            selected.next.value = _to_json(values[end - 1])
     yield from hits[selected.skipped : end]
     yield selected
 
