@@ -208,28 +208,24 @@ _PLAIN_INTEGER_MAX: Final = 2**64
 def _is_plain(value: Any, levels: int) -> bool:
     """Return whether the value is certainly valid and both encoders give the same text."""
     kind = type(value)
-    if kind in _SIMPLE_TYPES:
-        return True
-    if kind is int:
-        return bool(-_PLAIN_INTEGER_MAX <= value <= _PLAIN_INTEGER_MAX)
-    if kind is float:
-        # Others have an exponent, which not every encoder writes in the same way.
-        return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
-    if levels == 0:
-        return False
-    if kind is dict:
+    if kind is dict and levels:
         for key, child in value.items():
             if type(key) is not str:
                 return False
             if type(child) not in _SIMPLE_TYPES and not _is_plain(child, levels - 1):
                 return False
         return True
-    if kind is list:
+    if kind is list and levels:
         for child in value:
             if type(child) not in _SIMPLE_TYPES and not _is_plain(child, levels - 1):
                 return False
         return True
-    return False
+    if kind is int:
+        return bool(-_PLAIN_INTEGER_MAX <= value <= _PLAIN_INTEGER_MAX)
+    if kind is float:
+        # Others have an exponent, which not every encoder writes in the same way.
+        return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
+    return kind in _SIMPLE_TYPES
 
 
 class _Node(NamedTuple):

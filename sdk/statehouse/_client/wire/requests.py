@@ -23,6 +23,7 @@ from statehouse.models.state import At, Get, Scan, us_of_datetime
 Request = TypeVar("Request")
 
 _UINT64_MAX = 2**64 - 1
+_is_simple_name = re.compile(f"[ -~]{{1,{NAME_BYTES_MAX}}}+").fullmatch
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")
 
 
@@ -41,6 +42,8 @@ def checked_text(text: Any, argument: str) -> str:
 
 def checked_name(name: Any, argument: str, *, empty: bool = False) -> str:
     """Return `name` if it is a valid namespace, agent id, key or prefix."""
+    if type(name) is str and _is_simple_name(name):
+        return name
     text = checked_text(name, argument)
     if not text and not empty:
         raise InvalidRequestError(f"{argument} is empty; pass a non-empty string")
@@ -191,9 +194,10 @@ def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -
         kind in _POINT_READS and (fields.get("at") is not None or fields.get("version"))
     ):
         fields["allow_follower"] = True
-    checks = ((name, _FIELD_VALIDATORS.get(name)) for name in fields)
-    valid_fields = {name: check(fields[name], name) for name, check in checks if check is not None}
-    return kind(**fields | valid_fields)
+    for name, value in fields.items():
+        if name in _FIELD_VALIDATORS:
+            fields[name] = _FIELD_VALIDATORS[name](value, name)
+    return kind(**fields)
 
 
 def _count(number: int | None, argument: str) -> int:

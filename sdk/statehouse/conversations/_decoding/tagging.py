@@ -169,11 +169,9 @@ class Labels:
 
     def pairs(self) -> list[Pair]:
         """Return all labels in the form of attributes: users, other metadata, and then tags."""
-        pairs: list[Pair] = []
-        for name in self.names():
-            pairs.extend((_attribute_name(name), value) for value in self.metadata[name])
-        pairs.extend((TAG, tag) for tag in self.tags)
-        return pairs
+        names, values = self.names(), self.metadata
+        pairs = [(_attribute_name(name), value) for name in names for value in values[name]]
+        return pairs + [(TAG, tag) for tag in self.tags]
 
     def indexed_pairs(self) -> list[Pair]:
         """Return the pairs that every thread with these labels has, unless it overflowed."""
@@ -392,12 +390,12 @@ def as_label(value: Any) -> str | None:
 
     Equal numbers have equal text: both 7 and 7.0 become "7".
     """
-    if isinstance(value, bool):
-        return "true" if value else "false"
     if isinstance(value, str):
         # Not `str(value)`, which gives the name of an enum member. Lone surrogates are escaped,
         # because they cannot be stored.
         return value.encode(errors="backslashreplace").decode()
+    if isinstance(value, bool):
+        return "true" if value else "false"
     if isinstance(value, float) and not value.is_integer():
         return repr(float(value))
     if isinstance(value, int | float):

@@ -7,8 +7,9 @@ Frameworks have a blocking and an asyncio class with the same method names, such
 import asyncio
 import concurrent.futures
 from collections.abc import Callable, Coroutine, Generator
-from functools import cached_property
 from typing import Any, Self, TypeVar
+
+from statehouse._shared.lazy import cached_property
 
 Result = TypeVar("Result")
 

@@ -6,8 +6,9 @@ key changed. So `contract` tries every key here before a process runs its first 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Any, Final
+
+from msgspec import Struct, structs
 
 from statehouse.integrations.langgraph._runtime import runs
 
@@ -23,8 +24,7 @@ _ATTACHMENT: Final = "__pregel_statehouse_run"
 """Our own key. LangGraph leaves names with its prefix out of what it streams and stores."""
 
 
-@dataclass(frozen=True, slots=True)
-class GraphTask:
+class GraphTask(Struct, frozen=True):
     """One execution of a node, in a graph that has a thread.
 
     Attributes:
@@ -72,7 +72,7 @@ def current_task() -> GraphTask | None:
         # Every runnable that a node calls has its own copy of the task's config.
         if task is not None and not (tasks and _is_same(task, tasks[-1])):
             tasks.append(task)
-    return replace(tasks[0], callers=tuple(tasks[1:])) if tasks else None
+    return structs.replace(tasks[0], callers=tuple(tasks[1:])) if tasks else None
 
 
 def _is_same(task: GraphTask, other: GraphTask) -> bool:

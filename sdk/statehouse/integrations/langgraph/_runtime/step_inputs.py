@@ -14,6 +14,8 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from statehouse import AsyncTransaction, StateResult
 from statehouse._shared import markers
 from statehouse._toolkit.calls import Location
@@ -36,8 +38,7 @@ Reads = dict[tuple[str, str, str, int], tuple[int, int]]
 _logger = logging.getLogger("statehouse")
 
 
-@dataclass(frozen=True, slots=True)
-class Task:
+class Task(Struct, frozen=True):
     """A task that is running.
 
     Attributes:

@@ -1,8 +1,10 @@
 """A checkpoint before it is stored, and what the saver remembers of it afterwards."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, Self
+
+from msgspec import Struct, field, structs
 
 from statehouse._toolkit.batching import to_bytes
 from statehouse.integrations.langgraph._format.chunks import Layout
@@ -30,8 +32,7 @@ _LANGGRAPH_METADATA_FIELDS: Final = ("source", "step", "parents", "run_id", DELT
 """LangGraph's own fields, which the saver reads from the record."""
 
 
-@dataclass(frozen=True, slots=True)
-class GraphState:
+class GraphState(Struct, frozen=True):
     """What is stored for a graph as of its latest checkpoint."""
 
     checkpoint_id: str
@@ -60,7 +61,7 @@ class GraphState:
             name: (digest, layout.without_data())
             for name, (digest, layout) in self.channels.items()
         }
-        return replace(self, channels=channels, rows={}, messages={})
+        return structs.replace(self, channels=channels, rows={}, messages={})
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +143,9 @@ class Checkpoint:
 
     def record(self, plain_metadata: dict[str, Any], channels: StoredChannels) -> dict[str, Any]:
         """Build the checkpoint's record: everything except the channel values."""
-        omitted = ("channel_values", RESTORED_SEEDS)
-        record = {name: part for name, part in self.content.items() if name not in omitted}
+        record = dict(self.content)
+        for name in ("channel_values", RESTORED_SEEDS):
+            record.pop(name, None)
         values = {name: layout.descriptor().to_json() for name, (_, layout) in channels.items()}
         fields = {"parent": self.parent_id, "metadata": plain_metadata}
         return record | {"values": values} | fields

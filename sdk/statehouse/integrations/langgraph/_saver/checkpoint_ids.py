@@ -30,8 +30,9 @@ async def wait_for_clock(client: AsyncStatehouse, latest_id: str) -> None:
 
 def precedes(checkpoint_id: str, parent_id: str) -> bool:
     """Return whether a checkpoint's id was generated before its parent's."""
-    are_times = _ticks_of(checkpoint_id) is not None and _ticks_of(parent_id) is not None
-    return are_times and checkpoint_id < parent_id
+    if checkpoint_id >= parent_id:
+        return False
+    return _ticks_of(checkpoint_id) is not None and _ticks_of(parent_id) is not None
 
 
 def check_order(

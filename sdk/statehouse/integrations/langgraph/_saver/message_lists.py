@@ -9,7 +9,7 @@ The results are those of the serializer itself, whatever is stored or has been e
 
 import sys
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -44,6 +44,7 @@ _PLAIN_ONLY: Final = (
 )
 """Rejects every type that would be packed like another."""
 
+_NO_CONTENT: Final = {"content": None}
 _MESSAGE_OVERHEAD_BYTES: Final = 300
 
 _MODEL_SLOTS: Final = frozenset(
@@ -93,6 +94,8 @@ def dumps(codec: Codec, value: Any, known: Known) -> tuple[str, bytes, Known]:
     # LangGraph saves in the background, while the next node may be changing the list or a message.
     value = value.copy()
     fingerprints = _fingerprints(value)
+    if fingerprints == list(known):  # Most steps leave the messages alone.
+        return "msgpack", _join_array(list(map(attrgetter("data"), known.values()))), known
     entries = list(map(known.get, fingerprints))
     items = [b"" if entry is None else entry.data for entry in entries]
     if indexes := [index for index, entry in enumerate(entries) if entry is None]:
@@ -189,19 +192,17 @@ def _entry(fingerprint: Fingerprint, data: bytes, restored_by: Any = None) -> Kn
 def _fingerprints(values: list[Any]) -> list[Fingerprint | None]:
     """Return None for each value that is not a standard message with only plain data."""
     fingerprints: list[Fingerprint | None] = []
-    pack = ormsgpack.packb
+    add, pack = fingerprints.append, partial(ormsgpack.packb, option=_PLAIN_ONLY)
     for message in values:
-        message_class = type(message)
-        if message_class not in _CLASSES or getattr(message, "__pydantic_extra__", True):
-            fingerprints.append(None)
-            continue
-        fields, text = message.__dict__.copy(), None
-        if type(fields.get("content")) is str:
-            text, fields["content"] = fields["content"], None
         try:
-            fingerprints.append((message_class, text, pack(fields, option=_PLAIN_ONLY)))
-        except TypeError:
-            fingerprints.append(None)
+            if type(message) not in _CLASSES or message.__pydantic_extra__:
+                add(None)
+            elif type(text := message.content) is str:
+                add((type(message), text, pack(message.__dict__ | _NO_CONTENT)))
+            else:
+                add((type(message), None, pack(message.__dict__)))
+        except (TypeError, AttributeError):
+            add(None)
     return fingerprints
 
 

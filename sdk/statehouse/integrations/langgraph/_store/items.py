@@ -7,12 +7,12 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
-from functools import cached_property
 from typing import Any, TypeVar
 
 from langgraph.store.base import Item, get_text_at_path
 
 from statehouse import StateResult
+from statehouse._shared.lazy import cached_property
 from statehouse._shared.store_items import item_text
 from statehouse._toolkit.batching import encoded
 from statehouse._values import converter

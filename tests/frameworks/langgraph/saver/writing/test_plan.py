@@ -1,10 +1,9 @@
 """What the commit of a checkpoint requires and writes. `plan` is pure, so no test has a node."""
 
-from dataclasses import replace
-
 import pytest
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from msgspec.structs import replace
 from statehouse.integrations.langgraph._format.chunks import split
 from statehouse.integrations.langgraph._format.layout import (
     DELETIONS,

@@ -36,8 +36,8 @@ from statehouse.integrations.langgraph._saver.loading.lookup import Found
 def uuid_users_in(config: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, str]:
     """Return the users and tenants that a run names by a UUID, which its `metadata` lacks."""
     given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
-    names = (*user_metadata(), *TENANT_NAMES)
-    return {name: str(given[name]) for name in names if isinstance(given.get(name), UUID)}
+    names = [name for name in (*user_metadata(), *TENANT_NAMES) if name in given]
+    return {name: str(given[name]) for name in names if isinstance(given[name], UUID)}
 
 
 def named_users(metadata: Mapping[str, Any]) -> dict[str, str]:

@@ -1,8 +1,10 @@
 """One attempt of the saver to store a checkpoint: `Base`, `plan`, `commit`. See README.md."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
+
+from msgspec import Struct
 
 from statehouse import AsyncStatehouse, ConflictError
 from statehouse._toolkit.calls import location_of
@@ -32,8 +34,7 @@ from statehouse.integrations.langgraph._saver.writing.base import (
 from statehouse.integrations.langgraph._saver.writing.plan import plan
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Put:
+class Put(Struct, frozen=True, kw_only=True):
     """A call of `put`: all that stays the same from one attempt to the next.
 
     Attributes:

@@ -5,9 +5,10 @@ Whatever it takes from the `Base` becomes a condition, so the commit fails if th
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.fence import Fences
@@ -81,8 +82,7 @@ class NextState(NamedTuple):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(Struct, frozen=True):
     """The commit of one checkpoint. All keys are those of its thread.
 
     Attributes:
