@@ -1,9 +1,11 @@
 """The reads behind `dump` and the console's log, whose memory and size do not follow the agent."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 from statehouse.errors import InvalidRequestError
+from statehouse.models import Attached
 from statehouse_proto.v2 import state_pb2
 
 from statehouse import Statehouse
@@ -56,6 +58,22 @@ def test_a_long_scan_has_the_records_and_ttls_of_one_commit(client, agent_id):
     ]
     ttls = {f"k{number:03}": HOUR for number in range(0, 600, 7)} | {"k300/large": 2 * HOUR}
     assert {row.key: ttl for row, ttl in rows if ttl} == ttls
+
+
+def test_a_long_scan_from_the_pool_has_what_was_written_since(client, agent_id):
+    values = {"bytes": b"", "json": {"n": 1e-7}, "attached": Attached("text", b"vector")}
+    for key, value in values.items():
+        client.put(agent_id, key, value)
+    # Together, the values that then grow no longer fit in a message.
+    for ttl, size_bytes in ((None, 1), (HOUR, 900_000)):
+        for number in range(6):
+            client.put(agent_id, f"k{number}", b"x" * size_bytes, ttl=ttl)
+        rows, ttls = zip(*client.tooling.scan_with_ttls(agent_id), strict=True)
+        expected = client.scan_prefix(agent_id, "")
+        assert [replace(row, served_at=0) for row in rows] == [
+            replace(row, served_at=0) for row in expected
+        ]
+        assert (rows[0].attachment, ttls) == (b"vector", (None,) * 3 + (ttl,) * 6)
 
 
 def test_a_long_scan_that_an_erasure_overtakes_has_every_other_key(client, agent_id):

@@ -220,6 +220,14 @@ async def list_paths(
     return await session_of(client).run(selection.paths, request)
 
 
+async def count_keys(client: AsyncStatehouse, agent_id: str, prefix: str, at: int) -> int:
+    """Return how many of an agent's keys with a prefix had a value at a commit."""
+    scan = scope_of(client).request(state.ScanRequest, prefix=prefix, at=at)
+    request = selection.selecting(scan, agent_id, count=True)
+    response: state.ScanResponse = await session_of(client).run(selection.select, request)
+    return response.selected.count
+
+
 def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.ScanRequest:
     scan = scope_of(client).request(state.ScanRequest, prefix=keys.prefix, at=None)
     return selection.selecting(scan, keys.agent_id, is_agent_prefix=keys.is_agent_prefix, **fields)

@@ -97,8 +97,8 @@ class Tooling(Group):
         Raises:
             TrimmedError: Retention has removed the data.
         """
-        fields = {"agent_id": agent_id, "prefix": prefix, "at": at}
-        request = self._scope.request(state.ScanRequest, options, with_ttl=True, **fields)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "with_ttl": True}
+        request = self._scope.request(state.ScanRequest, options, packed=True, **fields)
         return self._session.iterate(long_scan.records_with_ttls, request)
 
     def replay_abridged(

@@ -137,7 +137,11 @@ class Selection:
             after = keys[-1]
 
     def _count_keys(self) -> int:
-        return sum(1 for _ in self.keys())
+        from statehouse._toolkit.calls import count_keys  # Slow to import.
+        from statehouse._toolkit.views import inline_view, run_inline
+
+        view = inline_view(self.client)
+        return run_inline(count_keys(view, self.agent_id, self.prefix, self.commit_ts))
 
 
 def overtaken_error(agent_id: str) -> click.ClickException:

@@ -8,6 +8,7 @@ import codecs
 import io
 import json
 import os
+import re
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -83,6 +84,10 @@ def live_line() -> Iterator[Callable[[str], None]]:
             click.echo(err=True)
 
 
+_UNSAFE_CHARACTER = re.compile(f"[{''.join(map(chr, JSON_ESCAPES))}]")
+"""Unless all of a text is ASCII, `str.translate` takes ten times as long as this search."""
+
+
 def json_text(value: Any, *, indent: int | None = None) -> str:
     """Encode terminal-safe JSON. Model objects are encoded through their `to_dict()`."""
     layout: Any = {"indent": indent, "separators": (",", ":") if indent is None else None}
@@ -90,7 +95,7 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     is_ascii = codecs.lookup(sys.stdout.encoding or "utf-8").name != "utf-8"
     text = json.dumps(value, ensure_ascii=is_ascii, default=methodcaller("to_dict"), **layout)
     # These characters occur only inside JSON strings, where escaping them preserves the value.
-    return text.translate(JSON_ESCAPES)
+    return _UNSAFE_CHARACTER.sub(lambda match: JSON_ESCAPES[ord(match[0])], text)
 
 
 def json_document(value: Any) -> None:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from statehouse_server.core.feature_levels import FORK_EXPIRY_LEVEL
 from statehouse_server.core.model import Action, ActionRow, Record
+from statehouse_server.core.pages import PageRow
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import DiffRow, ForkRow, VersionRow
 from statehouse_server.rpc.backend import StateView
@@ -45,7 +46,11 @@ class Lifetimes:
             for fork, event in zip(forks, events, strict=True)
         ]
 
-    def own_ttl_us(self, record: Record) -> int:
+    def has_actions(self, commit_ts: int) -> bool:
+        """If not, no value that this commit wrote has a TTL."""
+        return bool(self._actions(commit_ts))
+
+    def own_ttl_us(self, record: Record | PageRow) -> int:
         """The TTL that a value has in the agent. Forks of earlier feature levels inherit none."""
         writer = self._writer_of_ttl(record) if self._actions(record.commit_ts) else None
         return 0 if writer is None else self._action(writer, record).ttl_us
@@ -81,7 +86,7 @@ class Lifetimes:
             yield
         return False
 
-    def _writer_of_ttl(self, record: Record) -> str | None:
+    def _writer_of_ttl(self, record: Record | PageRow) -> str | None:
         """The agent that wrote a version, unless a fork on the way did not inherit its TTL."""
         writer = self._agent_id
         for fork, inherits_ttls in self._forks:
@@ -153,7 +158,7 @@ class Lifetimes:
             first, at = removed_at, removed_at - 1
         return first
 
-    def _action(self, writer: str, record: Record) -> ActionRow:
+    def _action(self, writer: str, record: Record | PageRow) -> ActionRow:
         version = writer, record.key, record.version
         return self._actions(record.commit_ts).get(version) or ActionRow(0, 0)
 

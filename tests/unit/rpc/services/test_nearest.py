@@ -9,6 +9,8 @@ import pytest
 from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 from statehouse_server.core import limits
 from statehouse_server.rpc.services.selections import service
+from statehouse_server.storage.mvcc.bulk_reads import read_in_bulk
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 
 from tests.helpers.served_node import fork, operation
 from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
@@ -159,7 +161,8 @@ async def test_a_record_that_is_erased_during_the_scan_is_not_ranked(served):
     large = record("a large one", value="x" * 300_000)
     await served.commit(large, record("erased", (1, 0)), record("kept", (1, 1)))
     with served.files.store.view() as view:
-        records = view.scan_all("ns", "a", "", view.commit_ts)
+        entries = view._records.live("ns", "a", PrefixScan(""), view.commit_ts)
+        records = read_in_bulk(view._rows, view._records, entries)
         assert next(records).key == "a large one"  # It has found all keys, and read no further.
         erasure = {"erasure": {"key": "erased"}}
         await served.commit({"namespace": "ns", "agent_id": "a", "system_change": erasure})

@@ -321,6 +321,16 @@ async def test_a_search_for_the_newest_pools_only_a_small_scope(served):
 
 
 @on_a_node
+async def test_a_count_fills_no_pages_that_the_pool_has_no_room_for(served):
+    served.files.store.set_page_pool_size(200_000)
+    await served.commit(*(("a", f"k{n:04}", "1") for n in range(1000)), ("a", "other", "1"))
+    at = (await served.commit(("a", "k0999", None))).commit_ts
+    await served.commit(("a", "k0998", None))
+    assert (await select(served, prefix="k", at=at, count=True)).selected.count == 999
+    assert served.files.store.page_pool.counts.misses == 3
+
+
+@on_a_node
 async def test_a_write_costs_the_next_selection_one_row(served):
     await served.commit(*(("a", f"k{n:03}", json.dumps({"n": n})) for n in range(600)))
     wanted, counts = ['["n","$eq",7]'], served.files.store.page_pool.counts

@@ -22,6 +22,7 @@ _WINDOW_GROWTH: Final = 4
 _WINDOW_PART_BYTES: Final = 64 * 1024
 _RANK_BYTES: Final = 100
 _PATHS_PER_PART: Final = 64
+_KEYS_PER_PAUSE: Final = 16
 _to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 _NEWEST_RANKS: Final = Column(
@@ -181,14 +182,29 @@ def _field_ranks(field: str, descending: bool, may_parse_bytes: bool) -> Column:
 
 
 def count(source: Source) -> Iterator[Part]:
-    total = 0
+    scope, total = source.scope, 0
+    is_filtered = source.filter.has_conditions or source.filter.only_items
+    needs_only_keys = not (is_filtered or scope.is_agent_prefix or scope.is_whole_key)
     for span in source.spans():
         if span is not None:
             passed, untested = yield from source.filter.test(span)
             total += len(passed)
             yield from _untested(span, untested)
+            if needs_only_keys and not source.reader.has_room:
+                total += yield from _count_keys(source, span.page.rows[span.indexes[-1]].key)
+                break
         yield None
     yield Selected(count=total)
+
+
+def _count_keys(source: Source, after: str) -> Generator[Pause, None, int]:
+    """Far cheaper than filling pages that the pool would not keep."""
+    total = 0
+    for key in source.view.keys(*source.scope[:3], source.at, after):
+        total += key is not None
+        if key is None or total % _KEYS_PER_PAUSE == 0:
+            yield None
+    return total
 
 
 def paths(source: Source) -> Iterator[Part]:
