@@ -9,7 +9,7 @@ import concurrent.futures
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Self, TypeVar
 
-from statehouse._shared.lazy import cached_property
+from statehouse_platform.lazy import cached_property
 
 Result = TypeVar("Result")
 

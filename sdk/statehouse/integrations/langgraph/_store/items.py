@@ -10,9 +10,9 @@ from datetime import date, datetime, time, timedelta
 from typing import Any, TypeVar
 
 from langgraph.store.base import Item, get_text_at_path
+from statehouse_platform.lazy import cached_property
 
 from statehouse import StateResult
-from statehouse._shared.lazy import cached_property
 from statehouse._shared.store_items import item_text
 from statehouse._toolkit.batching import encoded
 from statehouse._values import converter
