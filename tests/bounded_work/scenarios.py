@@ -252,11 +252,12 @@ class Scenarios:
             self._store.page_pool = self._store.page_pool.successor(self._store.head.commit_ts)
             selection = fields | {"is_agent_prefix": "agent_id" not in scope}
             await self._call(f"state.Scan {name} {title}", **scope, selection=selection)
-        for agent_id, (name, (fields, skim)) in product(("a", "fork"), SKIMS.items()):
+        for title, (name, (fields, skim)) in product(
+            ("in the agent", "in the fork"), SKIMS.items()
+        ):
             self._store.page_pool = self._store.page_pool.successor(self._store.head.commit_ts)
-            query = NAMESPACE | {"agent_id": agent_id, "prefix": ""} | fields
-            title = f"state.ReadMany skimming {agent_id} {name}"
-            await self._call(title, queries=[query], skims=[skim])
+            query = SELECTED_SCOPES[title] | {"prefix": ""} | fields
+            await self._call(f"state.ReadMany skim {name} {title}", queries=[query], skims=[skim])
 
     async def _commits(self):
         for name, fields in CONDITIONS.items():

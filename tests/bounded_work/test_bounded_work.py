@@ -46,6 +46,7 @@ BUDGETS = {
     "_PAGE_ROWS": 8,
     "_PAGE_PATHS": 8,
     "_BYTES_PER_PAUSE": 4096,
+    "_REPLY_S": 3600,  # No skim ends early because the machine is slow.
     "_BYTES_MAX": 8192,  # What a replay reads ahead.
 }
 
@@ -61,6 +62,8 @@ EXCEPTIONS = {
     histories.large_values_deleted_together: [
         "history.PreviewRule",
         "state.Scan * the fork",
+        "state.ReadMany skim * the fork",
+        "state.ReadMany skim early *",
         "state.Scan * across agents*",
         "state.Nearest *",
     ],

@@ -8,7 +8,7 @@ A position is a row key, and a read continues after it. Only the start of a scop
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from statehouse_server.core.keys import (
     Table,
@@ -48,6 +48,14 @@ _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 Position = tuple[str, str]
 """An agent and a key."""
+
+
+class _Backward(NamedTuple):
+    """The rows up to `end` in descending order: any that is already read, and then the rest."""
+
+    end: bytes
+    first: PageRow | None
+    rest: Iterator[PageRow | Pause]
 
 
 class PageReader:
@@ -134,13 +142,17 @@ class PageReader:
         if before:
             position = min(position, _position(scope, scope.agent_id, before))
         count_up_to = bisect_left  # Only the first position is itself left out.
+        rows: _Backward | None = None
+        """Continues at the position, which saves reading ahead twice."""
         while position > start:
             if (found := self._pool.find(keys, position, self._at, reverse=True)) is not None:
-                extent = found.entry.extent
+                rows, extent = None, found.entry.extent
                 page, entry = yield from self._up_to_date(keys, found)
             else:
+                rows = rows or (yield from self._rows_up_to(scope, position))
+                gap_start = self._pool.gap_start(keys, start, position, self._at)
                 rows_max = min(max(expected_rows + 1, _SHORT_PAGE_ROWS), _PAGE_ROWS)
-                page, extent = yield from self._read_page_backward(scope, position, rows_max)
+                page, extent, rows = yield from self._read_page_backward(rows, gap_start, rows_max)
                 entry = self._offer(keys, extent, page)
             row_keys = page.row_keys
             indexes = range(bisect_right(row_keys, start), count_up_to(row_keys, position))
@@ -204,9 +216,12 @@ class PageReader:
 
     def _refreshed(self, found: Found) -> Generator[Pause, None, Page]:
         changes: dict[bytes, PageRow | None] = {}
+        verified = set[tuple[str, str]]()
         for row_key in found.stale_keys:
             namespace, agent_id, key = names(row_key)
-            yield from self._verify(namespace, agent_id)
+            if (namespace, agent_id) not in verified:
+                verified.add((namespace, agent_id))
+                yield from self._verify(namespace, agent_id)
             record = self._records.get(namespace, agent_id, key, self._at)
             is_live = record is not None and record.kind != _TOMBSTONE
             agent = agent_key(namespace, agent_id)
@@ -238,39 +253,43 @@ class PageReader:
         return Page(kept), Extent(start, end, False, self._has_read_forks)
 
     def _read_page_backward(
-        self, scope: Scope, position: bytes, rows_max: int
-    ) -> Generator[Pause, None, tuple[Page, Extent]]:
-        scope_start, scope_end = _bounds(scope)
-        start = self._pool.gap_start(Keys.of(scope), scope_start, position, self._at)
-        # The page of a longer prefix begins with no whole name, but every page must end with one.
-        end = position if position.endswith(terminated("")) else position + terminated("")
-        last_key = names(end)[2]
+        self, rows: _Backward, start: bytes, rows_max: int
+    ) -> Generator[Pause, None, tuple[Page, Extent, _Backward | None]]:
+        """Also returns the rows before the page, unless it has reached `start`."""
         kept: list[PageRow] = []
-        size_bytes, pause_at_bytes, self._has_read_forks = 0, _BYTES_PER_PAUSE, False
-        for row in self._rows_of(AgentScan(scope, last_key + "\0"), reverse=True):
+        size_bytes, pause_at_bytes, earlier = 0, _BYTES_PER_PAUSE, None
+        for row in chain([rows.first], rows.rest):
             if row is None:
                 yield None
                 continue
-            if row.row_key <= start or len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
-                start = max(start, row.row_key)
+            if row.row_key <= start:
+                break
+            if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
+                start, earlier = row.row_key, _Backward(row.row_key, row, rows.rest)
                 break
             kept.append(row)
             size_bytes += len(row.value) + len(row.attachment)
             if size_bytes >= pause_at_bytes:
                 pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
                 yield None
-        if not (yield from self._has_key_after(scope, last_key)):
-            end = scope_end  # Keys that are appended then mark this page, and need no new one.
         is_full = len(kept) == _PAGE_ROWS or size_bytes >= _PAGE_BYTES
-        return Page(kept[::-1]), Extent(start, end, is_full, self._has_read_forks)
+        return Page(kept[::-1]), Extent(start, rows.end, is_full, self._has_read_forks), earlier
 
-    def _has_key_after(self, scope: Scope, key: str) -> Generator[Pause, None, bool]:
-        later_keys = PrefixScan(scope.prefix, key)
-        for entry in self._records.live(scope.namespace, scope.agent_id, later_keys, self._at):
+    def _rows_up_to(self, scope: Scope, position: bytes) -> Generator[Pause, None, _Backward]:
+        # The page of a longer prefix begins with no whole name, but every page must end with one.
+        end = position if position.endswith(terminated("")) else position + terminated("")
+        namespace, agent_id, key = names(end)
+        yield from self._verify(namespace, agent_id)
+        for entry in self._records.live(
+            namespace, agent_id, PrefixScan(scope.prefix, key), self._at
+        ):
             if entry is not None:
-                return True
+                break
             yield None
-        return False
+        else:
+            end = _bounds(scope)[1]  # Keys that are appended then mark its page, and need no other.
+        self._has_read_forks = False
+        return _Backward(end, None, self._rows_of(AgentScan(scope, key + "\0"), reverse=True))
 
     def _rows_after(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
         if not scope.is_agent_prefix:
