@@ -10,7 +10,7 @@ from langgraph.checkpoint.base import get_checkpoint_id
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._shared.conditions import contains, field_at
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import ALL_VALUES, Skim, read_skimmed
+from statehouse._toolkit.calls import ALL_VALUES, Skim, Skimmed, read_skimmed
 from statehouse._values import layouts
 from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,
@@ -74,23 +74,21 @@ class _Listing:
         self._matches: list[tuple[Position, Match]] = []
 
     async def matches(self, client: AsyncStatehouse) -> list[Match]:
-        """Return the result, newest first. A filter has seen only a part of each record."""
+        """Return the result, newest first, with the whole of each record that was skimmed."""
         matches = [match for _, match in self._matches]
-        if not self._filter:
-            return matches
-        gets = [Get(graph.thread, record.key) for graph, record in matches]
-        records = []
+        gets = [Get(graph.thread, row.key) for graph, row in matches if type(row) is Skimmed]
+        records: list[Any] = []
         for batch in batches(gets, query_bytes):
             records += await client.read(*batch)
-        return [
-            (graph, record)
-            for (graph, tested), record in zip(matches, records, strict=True)
-            if record.exists
-            and (
-                record.commit_ts == tested.commit_ts
-                or await self._meets_filter(client, graph.thread, record)
-            )
-        ]
+        whole, remaining = [], iter(records)
+        for graph, tested in matches:
+            record = next(remaining) if type(tested) is Skimmed else tested
+            is_same = record.commit_ts == tested.commit_ts
+            if record.exists and (
+                is_same or await self._meets_filter(client, graph.thread, record)
+            ):
+                whole.append((graph, record))
+        return whole
 
     async def search_all_threads(self, client: AsyncStatehouse) -> None:
         """Search the threads that the index selects. See `tagging` for what it guarantees."""
@@ -136,10 +134,13 @@ class _Listing:
     async def search(self, client: AsyncStatehouse, threads: list[str]) -> None:
         """Search threads. A scan continues with a larger limit while it can change the page."""
         scans = [scan for thread in threads for scan in self._scans(thread)]
+        # The index chose the threads of a page, so their newest checkpoints probably match.
+        expects_matches = not self._is_of_one_thread and self._limit is not None
         while scans:
+            skims, expects_matches = bool(self._filter) and not expects_matches, False
             unfinished: list[tuple[Scan, int, str]] = []
             for batch in batches(scans, lambda scan: 2 * query_bytes(scan), operations=2):
-                for scan, records in await self._read(client, batch):
+                for scan, records in await self._read(client, batch, skims=skims):
                     await self._add(client, scan, records)
                     if records and len(records) == scan.limit:
                         unfinished.append((scan, len(records), records[-1].key))
@@ -156,11 +157,13 @@ class _Listing:
             max(min(_SKIM_GROWTH * count, _SKIMMED_ROWS_MAX), count) if self._filter else 2 * count
         )
 
-    async def _read(self, client: AsyncStatehouse, scans: list[Scan]) -> list[tuple[Scan, Any]]:
+    async def _read(
+        self, client: AsyncStatehouse, scans: list[Scan], *, skims: bool
+    ) -> list[tuple[Scan, Any]]:
         """Return each scan with its records. A listing of all threads skips unfinished copies."""
         threads = sorted({scan.agent_id for scan in scans})
         gets = [Get(thread, NEWEST) for thread in threads]
-        if self._filter:
+        if skims:
             queries: list[Get | Skim] = [*(Skim(scan, _METADATA) for scan in scans), *gets]
             results = await read_skimmed(client, [(query, ALL_VALUES) for query in queries])
         else:
