@@ -107,11 +107,17 @@ def started(
     clock_offset_s: int = 0,
     variables: Mapping[str, str] | None = None,
     load: Callable[..., object] = application,
+    node_variables: Mapping[str, Mapping[str, str]] | None = None,
 ) -> Iterator[dict[str, System]]:
-    """Start each system with new data and a new application, which gets these `variables`."""
+    """Start each system with new data and a new application, which gets these `variables`.
+
+    `node_variables` has those of some nodes, by column.
+    """
     servers: dict[str, Server] = {
         name: _node(run, release, clock_offset_s) for name, release in releases.items()
     }
+    for name, own in (node_variables or {}).items():
+        servers[name].variables = {**servers[name].variables, **own}
     if postgres:
         directory = run.directory / uuid4().hex[:8]
         servers[POSTGRESQL] = PostgresqlServer(directory, None, postgres, standbys=False)
