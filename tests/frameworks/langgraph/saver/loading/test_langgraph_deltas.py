@@ -5,7 +5,6 @@ test_langgraph_equality.py compares such loads with PostgreSQL's in random histo
 
 import itertools
 import os
-import threading
 from contextlib import suppress
 from typing import Annotated, TypedDict
 from uuid import uuid4
@@ -29,7 +28,6 @@ from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.listing_support import count_reads, record_reads
 
 CHANNELS = ["log", "files", "notes"]
-SETTING = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
 
 
 @pytest.fixture
@@ -297,30 +295,6 @@ def test_a_load_finds_a_write_in_each_kind_of_record(client, name):
     expected = mirror.get_delta_channel_history(**query)
     assert len(expected[name]["writes"]) == 3
     assert StatehouseSaver(client).get_delta_channel_history(**query) == expected
-
-
-def test_a_long_load_recommends_the_setting_once_unless_it_is_set(client, monkeypatch, caplog):
-    def load_twice():
-        for _ in range(2):
-            agent(StatehouseSaver(client)).get_state(THREAD)
-        return [record.message for record in caplog.records if SETTING in record.message]
-
-    graph = agent(StatehouseSaver(client))
-    turn(graph, "files")
-    turns(graph, 3)
-    ancestor_count = len(configs_of(graph.checkpointer)) - 1
-    monkeypatch.setattr(deltas, "_has_recommended_snapshots", threading.Event())
-    monkeypatch.delenv(SETTING, raising=False)
-    monkeypatch.setattr(deltas, "_SLOW_LOAD_ANCESTORS", ancestor_count)
-    assert load_twice() == []
-
-    monkeypatch.setattr(deltas, "_SLOW_LOAD_ANCESTORS", ancestor_count - 1)
-    monkeypatch.setenv(SETTING, "5000")
-    assert load_twice() == []
-
-    monkeypatch.delenv(SETTING)
-    (warning,) = load_twice()
-    assert f"thread 't' read {ancestor_count} earlier checkpoints" in warning
 
 
 def test_update_state_reads_its_ancestors_in_batches(client, monkeypatch):

@@ -8,10 +8,7 @@ The pending writes of every ancestor back to the snapshot count, as in LangGraph
 replay even a write that no step applied, and no checkpoint shows where those are.
 """
 
-import logging
-import os
 import re
-import threading
 from collections.abc import Iterable, Mapping
 from itertools import chain, pairwise
 from typing import Any, Final
@@ -57,17 +54,10 @@ _is_plain: Final = re.compile(r"[\w.:-]{1,200}", re.ASCII).fullmatch
 _SEED_QUERIES_MAX: Final = 900
 """In the read of the writes, which is limited to 1,024 queries."""
 
-_SNAPSHOT_SETTING: Final = "LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT"
-
-_SLOW_LOAD_ANCESTORS: Final = 500
-"""A load that reads more ancestors than this recommends that setting."""
-
 _RECOVERY: Final = (
     'If the thread\'s latest state fails like this, see "Check after upgrading from 0.14.0" in'
     " Statehouse's changelog, which says how to get the channel back or continue without it"
 )
-
-_has_recommended_snapshots: Final = threading.Event()
 
 
 async def delta_history(
@@ -124,22 +114,6 @@ async def _load(
     to_cache = DeltaHistory(key, cached_rows.by_key(chain(rows, chunks.values())), known)
     cache.put_history(graph, to_cache, is_older=is_older)
     return history
-
-
-def _recommend_snapshots(graph: GraphKeys, ancestor_count: int) -> None:
-    """Log how to make loads faster, once in a process, unless the user has made that choice."""
-    is_configured = _SNAPSHOT_SETTING in os.environ  # noqa: TID251  # LangGraph's setting, not ours
-    if is_configured or _has_recommended_snapshots.is_set():
-        return
-    _has_recommended_snapshots.set()
-    logging.getLogger("statehouse").warning(
-        "loading thread %r read %d earlier checkpoints, because a DeltaChannel has had no snapshot"
-        " for that long. To make such loads faster, start the process that runs your graph with"
-        " the environment variable %s=100",
-        graph.thread,
-        ancestor_count,
-        _SNAPSHOT_SETTING,
-    )
 
 
 def _closest_history(
@@ -205,8 +179,6 @@ async def _walk(
             f" {target.value['id']} was erased or trimmed, or pruned; continue from another"
             f" checkpoint. {_RECOVERY}"
         )
-    if len(walk.records) > _SLOW_LOAD_ANCESTORS:
-        _recommend_snapshots(graph, len(walk.records))
     return target, walk
 
 
