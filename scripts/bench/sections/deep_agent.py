@@ -20,7 +20,7 @@ from scripts.bench.servers import POSTGRESQL
 
 ROUNDS: Final = 5
 SETTING: Final = {"LANGGRAPH_DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT": "100"}
-"""What the LangGraph guide offers for threads that outgrow the pool. PostgreSQL's application gets it too."""
+"""What the LangGraph guide offers if the pool is small. PostgreSQL's application gets it too."""
 SNAPSHOT_CYCLE_TURNS: Final = 15
 """With that setting, at seven steps a turn. A load is cheapest right after a snapshot."""
 NAMES: Final = {

@@ -13,8 +13,7 @@ from statehouse_server.storage import page_pool, pages
 
 from statehouse import AsyncStatehouse, Get, Scan
 from tests.helpers.served_node import CallError, run, serving
-from tests.unit.rpc.services.selection_support import on_a_node
-from tests.unit.rpc.services.test_selections import AGENTS, KEYS, Trial, erase
+from tests.unit.rpc.services.selection_support import AGENTS, KEYS, RandomStore, erase, on_a_node
 
 
 def with_a_client(scenario):
@@ -93,7 +92,7 @@ def test_skims_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes, reply_b
             AsyncStatehouse(served.address, namespace="ns") as client,
         ):
             served.files.store.set_page_pool_size(pool_bytes)
-            trial, pool = Trial(served, seed, clock), served.files.store.page_pool
+            trial, pool = RandomStore(served, seed, clock), served.files.store.page_pool
             for _ in range(40):
                 clock.append(clock[-1] + 1)
                 await trial.change()

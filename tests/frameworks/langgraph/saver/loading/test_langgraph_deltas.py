@@ -264,6 +264,38 @@ def test_a_cold_load_of_a_long_thread_takes_few_calls_and_decodes_few_records(cl
     assert 0 < sum(decoded) < 20
 
 
+def test_a_new_worker_downloads_only_what_a_load_or_a_filter_needs(client, monkeypatch):
+    graph = agent(StatehouseSaver(client))
+    turn(graph, "files")
+    for _ in range(30):
+        turn(graph, os.urandom(3000).hex())
+    configs, reads = configs_of(graph.checkpointer), record_reads(monkeypatch)
+    query = {"config": configs[0], "channels": ["files"]}
+    assert len(StatehouseSaver(client).get_delta_channel_history(**query)["files"]["writes"]) == 1
+    assert sum(reads) < 400 * len(configs)
+    reads.clear()
+    (first,) = StatehouseSaver(client).list(THREAD, filter={"step": 0}, limit=1)
+    assert first.config == configs[-2]
+    assert sum(reads) < 500 * len(configs)
+    assert len(reads) <= 5
+
+
+def test_a_write_is_hidden_by_an_earlier_one_with_its_index_to_another_channel(client):
+    mirror = InMemorySaver()
+    saver = MirroredSaver(client, mirror)
+    turns(agent(saver), 2, durability="sync")
+    latest, *older = configs_of(mirror)
+    query = {"config": latest, "channels": ["files"]}
+    saver.get_delta_channel_history(**query)
+    saver.put_writes(older[1], [("plan", ["first"]), ("plan", ["attempt"])], "task")
+    saver.put_writes(older[1], [("files", ["hidden"]), ("plan", []), ("files", ["new"])], "task")
+    saver.put_writes(older[2], [("files", ["x" * 1_500_000])], "large")
+    expected = mirror.get_delta_channel_history(**query)
+    assert [value[0][:3] for *_, value in expected["files"]["writes"]] == ["xxx", "new"]
+    for reader in (saver, saver, StatehouseSaver(client)):
+        assert reader.get_delta_channel_history(**query) == expected
+
+
 def test_a_load_asks_for_a_bounded_page_however_many_steps_it_expects(client, monkeypatch):
     """Most of them may be of other branches, and it holds them all in memory."""
     graph = agent(StatehouseSaver(client))
