@@ -32,7 +32,7 @@ def random_steps(seed, count):
     for _ in range(count):
         kind = rng.choices(["add", "pop", "clear", "get"], [40, 25, 5, 30])[0]
         items = [{"role": "user", "content": str(rng.random())} for _ in range(rng.randint(0, 4))]
-        yield kind, items if kind == "add" else rng.choice([None, 0, 1, 3, 50])
+        yield kind, items if kind == "add" else rng.choice([None, -1, 0, 1, 3, 50])
 
 
 @pytest.mark.parametrize("seed", range(3))
