@@ -1,9 +1,12 @@
 """What ADK's sessions share: the memory service, and the state of an app or a user."""
 
+import asyncio
 import gc
+import random
 from uuid import uuid4
 
 import pytest
+from google.adk import memory as adk_memory
 from google.adk.agents import BaseAgent
 from google.adk.events import Event, EventActions
 from google.adk.memory.memory_entry import MemoryEntry
@@ -20,7 +23,11 @@ from tests.helpers.embeddings import (
     reversed_bag_of_words,
     short_texts_only,
 )
+from tests.helpers.interruptions import before_commit
+from tests.helpers.shifted_cluster import ShiftedCluster
 
+AGENT_ID = "google-adk-memory/app/ada"
+PIN_KEY = "memory/pin/s"
 USER = {"app_name": "app", "user_id": "ada"}
 TEXTS = {"pet": "has a dog", "allergy": "allergic to peanuts", "home": "lives in Lisbon"}
 
@@ -61,6 +68,129 @@ async def test_adk_remembers_each_event_once_and_erases_it_permanently(client):
         await service.delete_memory(**USER, memory_id="pet")
         await service.add_session_to_memory(session)
         assert await search_ids(service, "dog") == await search_ids(service, "dog", at=at) == []
+
+
+async def texts(service, query):
+    response = await service.search_memory(**USER, query=query)
+    return [memory.content.parts[0].text for memory in response.memories]
+
+
+def reworded(original, text):
+    return original.model_copy(update={"content": Content(role="user", parts=[Part(text=text)])})
+
+
+def correct(client, text):
+    value = client.get(AGENT_ID, PIN_KEY) | {"content": {"parts": [{"text": text}]}}
+    client.put(AGENT_ID, PIN_KEY, value, actor="operator")
+
+
+@pytest.mark.skipif(not hasattr(adk_memory, "SqliteMemoryService"), reason="a later ADK has it")
+async def test_adk_finds_what_the_sqlite_service_finds(client, tmp_path):
+    """There are more equally good memories than two searches return, and some change."""
+    rng = random.Random(1)
+    ours, theirs = StatehouseMemoryService(client), adk_memory.SqliteMemoryService(tmp_path / "db")
+    for round_number in range(6):
+        events = [
+            event(
+                f"e{number}",
+                f"{rng.choice(['budget', 'budget', 'budget', 'rent'])} {rng.randrange(10**6)}",
+                timestamp=rng.uniform(1e9, 2e9),
+            )
+            for number in rng.sample(range(300), 70)
+        ]
+        for service in (ours, theirs):
+            if round_number % 2:
+                await service.add_events_to_memory(**USER, events=events, session_id="s")
+            else:
+                await service.add_session_to_memory(session_of(*events))
+        for query in ("budget", "rent"):
+            assert await texts(ours, query) == await texts(theirs, query)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "backfill", "erased history"])
+async def test_adk_replaces_the_memory_of_a_changed_event(client, meanwhile):
+    pin = event("pin", "PIN 7391")
+    plain = StatehouseMemoryService(client)
+    await plain.add_events_to_memory(**USER, events=[pin], session_id="s", custom_metadata={"a": 1})
+    service = StatehouseMemoryService(client, embedder=EMBEDDER)
+    if meanwhile != "nothing":
+        client.backfill_embeddings(AGENT_ID, EMBEDDER, actor="operator")
+    if meanwhile == "erased history":
+        client.erase(AGENT_ID, key=PIN_KEY, before=client.get_state(AGENT_ID, PIN_KEY).commit_ts)
+    await service.add_session_to_memory(session_of(reworded(pin, "PIN masked")))
+    assert await texts(service, "PIN") == ["PIN masked"]
+    assert client.get(AGENT_ID, PIN_KEY)["custom_metadata"] == {"a": 1}
+    await service.add_session_to_memory(session_of(reworded(pin, "")))
+    assert await texts(service, "PIN") == []
+    await service.add_session_to_memory(session_of(pin))
+    assert await texts(service, "PIN") == ["PIN 7391"]
+
+
+async def test_adk_keeps_a_correction_whatever_becomes_of_the_event(client):
+    pin = event("pin", "PIN 7391")
+    await StatehouseMemoryService(client).add_session_to_memory(session_of(pin))
+    correct(client, "PIN withheld")
+    service = StatehouseMemoryService(client, embedder=EMBEDDER)
+    assert (await service.backfill_embeddings(**USER)).embedded == 1
+    for text in ("PIN 7391", "PIN masked", ""):
+        await service.add_session_to_memory(session_of(reworded(pin, text)))
+        assert await texts(service, "PIN") == ["PIN withheld"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_backfilled", [False, True])
+async def test_adk_tells_a_correction_from_a_changed_event_after_retention(is_backfilled):
+    pin, card = event("pin", "PIN 7391"), event("card", "card 4111")
+    with ShiftedCluster(nodes=1) as cluster, Statehouse(cluster.endpoints) as client:
+        service = StatehouseMemoryService(client)
+        await service.add_session_to_memory(session_of(pin, card))
+        correct(client, "PIN withheld")
+        if is_backfilled:
+            client.backfill_embeddings(AGENT_ID, EMBEDDER)
+        cluster.trim(client)
+        await service.add_session_to_memory(session_of(pin, reworded(card, "card masked")))
+        assert sorted(await texts(service, "PIN card")) == ["PIN withheld", "card masked"]
+
+
+async def test_adk_keeps_a_correction_that_is_made_just_before_its_commit(client):
+    pin, service = event("pin", "PIN 7391"), StatehouseMemoryService(client)
+    await service.add_session_to_memory(session_of(pin))
+
+    async def intervene():
+        await asyncio.to_thread(correct, client, "PIN withheld")
+
+    with before_commit(0, intervene):
+        await service.add_session_to_memory(session_of(reworded(pin, "PIN masked")))
+    assert await texts(service, "PIN") == ["PIN withheld"]
+
+
+@pytest.mark.parametrize(
+    "remove",
+    [
+        lambda client: client.delete(AGENT_ID, PIN_KEY),
+        lambda client: client.erase(AGENT_ID, key=PIN_KEY),
+        lambda client: client.erase(AGENT_ID, everything=True, remove=True),
+    ],
+    ids=["deleted", "erased", "forgotten"],
+)
+async def test_adk_brings_back_no_removed_memory_but_takes_a_new_event_with_its_id(client, remove):
+    pin, service = event("pin", "PIN 7391"), StatehouseMemoryService(client)
+    await service.add_session_to_memory(session_of(pin))
+    remove(client)
+    for text in ("PIN 7391", "PIN masked"):
+        await service.add_session_to_memory(session_of(reworded(pin, text)))
+        assert await texts(service, "PIN") == []
+    later = event("pin", "PIN changed", timestamp=pin.timestamp + 3600)
+    await service.add_session_to_memory(session_of(later, event("pet", "dog", timestamp=1)))
+    assert sorted(await texts(service, "PIN dog")) == ["PIN changed", "dog"]
+
+
+async def test_adk_rebuilds_the_memories_of_a_removed_agent(client):
+    session, service = session_of(event("pet", "dog")), StatehouseMemoryService(client)
+    await service.add_session_to_memory(session)
+    client.remove_agent(AGENT_ID)
+    await service.add_session_to_memory(session)
+    assert await texts(service, "dog") == ["dog"]
 
 
 async def test_adk_drops_rewound_events_but_keeps_their_history(client):
