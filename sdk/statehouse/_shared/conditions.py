@@ -19,7 +19,7 @@ Condition = tuple[str, str, Any]
 """A field, an operator and its operand."""
 Filter = Callable[[Mapping[str, Any]], bool]
 
-_COMPARISONS: Final = {
+COMPARISONS: Final = {
     "$gt": operator.gt,
     "$gte": operator.ge,
     "$lt": operator.lt,
@@ -28,9 +28,9 @@ _COMPARISONS: Final = {
 LIST_OPERATORS: Final = ("$in", "$nin")
 CONTAINS: Final = "$contains"
 EXISTS: Final = "$exists"
-OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *LIST_OPERATORS, EXISTS, CONTAINS)
+OPERATORS: Final = ("$eq", "$ne", *COMPARISONS, *LIST_OPERATORS, EXISTS, CONTAINS)
 BY_VALUE: Final = "$byValue"
-"""A query's condition on what text stands for; see `typed_text`. Its operand is a comparison or a
+"""A condition on what text stands for; see `typed_text`. Its operand is a comparison or a
 list operator, the operands to compare in that way, and the operands to compare as they are."""
 _MISSING: Final = object()
 _NUMBERS: Final = (int, float, Decimal)
@@ -82,7 +82,7 @@ def _decoded(data: bytes) -> Condition:
 def _check_by_value(operand: Any) -> None:
     match operand:
         case [str(name), list(typed), list()] if all(map(_is_scalar, typed)):
-            if name in LIST_OPERATORS or (name in _COMPARISONS and len(typed) == 1):
+            if name in LIST_OPERATORS or (name in COMPARISONS and len(typed) == 1):
                 return
     raise ValueError(f"{BY_VALUE} needs an operator and two lists of operands")
 
@@ -131,7 +131,7 @@ def compile_test(name: str, operand: Any) -> Callable[[Any], bool]:
 
 def _compile_by_value(name: str, typed: list[Any], plain: list[Any]) -> Callable[[Any], bool]:
     operands = set(map(_exact, typed))
-    if name in _COMPARISONS:
+    if name in COMPARISONS:
         (bound,) = operands
         return lambda value: _evaluate_operator(name, bound, _exact(value))
 
@@ -196,8 +196,8 @@ def _evaluate_operator(name: str, operand: Any, value: Any) -> bool:
     if value is None or operand is None:
         return False
     if isinstance(operand, _NUMBERS):
-        return bool(_COMPARISONS[name](_as_number(value), operand))
-    return bool(_COMPARISONS[name](_sort_key(value), _sort_key(operand)))
+        return bool(COMPARISONS[name](_as_number(value), operand))
+    return bool(COMPARISONS[name](_sort_key(value), _sort_key(operand)))
 
 
 def _as_number(value: Any) -> float | Decimal:

@@ -10,12 +10,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._client.algorithms.search.filters import conditions_of
+from statehouse._client.algorithms.search.filters import Operands, conditions_of
 from statehouse._client.calls import reads, selection
 from statehouse._client.calls.scope import Scope
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared.conditions import BY_VALUE, EXISTS, LIST_OPERATORS, Condition
 from statehouse._shared.typed_text import is_time
 from statehouse._values import codec
 from statehouse.errors import InvalidRequestError
@@ -23,10 +22,6 @@ from statehouse.models.history import ReadOptions
 from statehouse.models.search import FoundRecord
 from statehouse.models.state import At
 
-_COMPARISONS: Final = ("$gt", "$gte", "$lt", "$lte")
-_AS_LIST_OPERATOR: Final = {"$eq": "$in", "$ne": "$nin"}
-_LOGICAL_OPERATORS: Final = ("$or", "$and", "$nor", "$not")
-"""Those of other databases. Taken for fields, they would match nothing."""
 _COUNTED_BYTES_MAX: Final = 64 * 1024
 """A count reads the longer values that it has to test one at a time."""
 
@@ -103,49 +98,17 @@ def _request(query: Query, **fields: Any) -> state.ScanRequest:
 
 
 def _filter(query: Query) -> selection.Filter:
-    conditions = conditions_of(query.where, _as_list)
+    conditions = conditions_of(query.where, Operands(_stored_form, _is_typed))
     # A store's filter takes `{}` for no condition, as LangGraph does. Here it is a value.
     conditions += [
         (field, "$eq", {}) for field, value in (query.where or {}).items() if value == {}
     ]
-    for field, name, operand in conditions:
-        if field in _LOGICAL_OPERATORS:
-            raise InvalidRequestError(
-                f"there is no {field}; a record must meet every condition. Use $in for several"
-                " values of one field, or run several queries"
-            )
-        if name == EXISTS and operand not in (True, False):
-            raise InvalidRequestError(f"{EXISTS} needs True or False, got {operand!r:.60}")
-    return selection.Filter([*map(_as_stored, conditions)])
+    return selection.Filter(conditions)
 
 
-def _as_list(operand: Any) -> Any:
-    return list(operand) if isinstance(operand, tuple | set | frozenset) else operand
-
-
-def _as_stored(condition: Condition) -> Condition:
-    """Give an operand the form that `put` gives a value, and compare such text by its value."""
-    field, name, operand = condition
-    if name in _COMPARISONS and _is_plain_bound(operand):
-        return field, name, operand if isinstance(operand, int) else float(operand)
+def _stored_form(field: str, operand: Any) -> Any:
     fields: Any = codec.as_stored({field: operand})  # An error then names the field.
-    stored = fields[field]
-    if name in LIST_OPERATORS:
-        pairs = list(zip(operand, stored, strict=True))
-    else:
-        pairs = [(operand, stored)] if name in (*_COMPARISONS, *_AS_LIST_OPERATOR) else []
-    typed = [form for given, form in pairs if _is_typed(given, form)]
-    plain = [form for given, form in pairs if not _is_typed(given, form)]
-    if not typed:
-        return field, name, stored
-    return field, BY_VALUE, [_AS_LIST_OPERATOR.get(name, name), typed, plain]
-
-
-def _is_plain_bound(operand: Any) -> bool:
-    """Beside these, every comparison takes text for a number."""
-    return isinstance(operand, int | float) or (
-        isinstance(operand, Decimal) and not operand.is_finite()
-    )
+    return fields[field]
 
 
 def _is_typed(operand: Any, stored: Any) -> bool:

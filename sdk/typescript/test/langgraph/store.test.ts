@@ -100,6 +100,41 @@ describe("gives the results of InMemoryStore", () => {
     }
   });
 
+  it("for random filters", async () => {
+    const choose = chooser(2);
+    const stores: BaseStore[] = [new StatehouseStore(connect()), new InMemoryStore()];
+    // The stores of LangGraph.js differ on missing fields and mixed types, so each field has one.
+    const day = (number: number) => new Date(Date.UTC(2026, 2, number));
+    const choices = {
+      size: [-3, 0, 0.1, 5, 40, 1e30],
+      tag: ["", "red", "5", "é", "🙂", day(1).toISOString()],
+      $type: [true, false],
+    };
+    const fields = ["size", "tag", "$type"] as const;
+    const pick = (field: (typeof fields)[number]) => choose<unknown>(choices[field]);
+    const puts = Array.from({ length: 30 }, (_, key) => ({
+      namespace: ["wares"],
+      key: String(key),
+      value: Object.fromEntries(fields.map((field) => [field, pick(field)])),
+    }));
+    for (const store of stores) await store.batch(puts);
+    const condition = () => {
+      const field = choose(fields);
+      const orders = field === "tag" ? [] : ["$gt", "$gte", "$lt", "$lte"];
+      const name = choose(["", "$eq", "$ne", "$in", "$nin", ...orders]);
+      const list = [pick(field), pick(field)].slice(choose([0, 0, 1, 2]));
+      const operand = name.endsWith("in") ? list : pick(field);
+      return { [field]: name ? { [name]: operand } : operand };
+    };
+    const filters = Array.from({ length: 150 }, () => ({ ...condition(), ...condition() }));
+    const searches = filters.map((filter) => ({ namespacePrefix: ["wares"], filter, limit: 99 }));
+    const [ours, expected] = await Promise.all(
+      stores.map(async (store) => ((await store.batch(searches)) as SearchItem[][]).map(unordered)),
+    );
+    expect(ours).toEqual(expected);
+    expect(expected!.filter((items) => items.length > 0).length).toBeGreaterThan(75);
+  });
+
   it("for a semantic search", async () => {
     const index = () => ({ dims: 4, embeddings: new Model() as any, fields: ["text", "notes[*]"] });
     const [ours, expected] = await Promise.all(
@@ -235,4 +270,18 @@ it("runs the examples of the guide", async () => {
   mkdirSync(join(PACKAGE, "build"), { recursive: true });
   writeFileSync(file, blocks.join("\n"));
   expect(await runTypeScript(file, directory)).toContain("London");
+});
+
+it.each([
+  [{ $or: [{ size: 1 }, { size: 2 }] }, "there is no $or"],
+  [{ $not: { size: 1 } }, "there is no $not"],
+  [{ size: { $regex: "a" } }, "Unsupported operator"],
+  [{ size: { $lt: null } }, "needs a number"],
+  [{ size: { $in: "ab" } }, "needs a list"],
+  [{ size: { $exists: "false" } }, "needs True or False"],
+  [{ box: { size: { $gt: 1 } } }, "'box.size'"],
+])("a filter without a meaning is refused: %j", async (filter, message) => {
+  const search = new StatehouseStore(connect()).search(["wares"], { filter });
+  await expect(search).rejects.toThrow(InvalidRequestError);
+  await expect(search).rejects.toThrow(message);
 });
