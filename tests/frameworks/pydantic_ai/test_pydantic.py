@@ -230,3 +230,8 @@ async def test_a_new_option_of_the_private_history_method_goes_to_the_base_class
         monkeypatch.setattr(ConversationStore, "_history_of", with_new_option)
         history = await store._history_of(await store.read_record("c"), newest_first=True)
     assert [entry.message for entry in history] == [answer, question]
+
+
+async def test_a_missing_entry_is_a_key_error(statehouse):
+    with pytest.raises(KeyError, match=r"^no conversation has an entry"):
+        await StatehouseConversationStore(statehouse).read_entry("absent")

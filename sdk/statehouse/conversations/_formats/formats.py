@@ -1,15 +1,15 @@
 """Decodes one message of a model provider or library, whose format it recognizes by its shape.
 
 The formats are OpenAI's Chat Completions and Responses, Anthropic's Messages, Bedrock's Converse
-(which Strands uses), Google's contents, the messages of LangChain, Mistral and AG-UI, and the model
-and UI messages of the AI SDK. They differ mostly in their content blocks, so each block is
-recognized on its own. No JSON value raises.
+(which Strands uses), Google's contents, the messages of LangChain, Mistral, AG-UI and Pydantic AI,
+and the model and UI messages of the AI SDK. They differ mostly in their content blocks, so each
+block is recognized on its own. No JSON value raises.
 """
 
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from statehouse.conversations._formats import responses
+from statehouse.conversations._formats import pydantic_ai, responses
 from statehouse.conversations._formats.content import (
     as_dict,
     as_list,
@@ -50,6 +50,9 @@ _GOOGLE_MEDIA_PARTS: Final = (
     "code_execution_result",
 )
 """The same for Google's parts, as its REST API and its Python library spell them."""
+_GOOGLE_USER_PARTS: Final = frozenset(
+    {"text", "functionResponse", "function_response", *_GOOGLE_MEDIA_PARTS}
+)
 
 _BASIC_FIELDS: Final = frozenset({"role", "content", "name", "tool_call_id"})
 _LANGCHAIN_TYPES: Final = ("system", "human", "ai", "tool")
@@ -76,14 +79,29 @@ def messages_of(item: dict[str, Any]) -> list[Message]:
     if kind in _LANGCHAIN_TYPES and "content" in item:
         item = {"role": kind} | item
 
-    if as_list(item.get("parts")):
-        # Google's contents may omit the role, which then is the user's.
-        return _messages({"role": "user"} | item, item["parts"])
+    if _is_google_prompt(item):
+        item = item | {"role": "user"}
+
+    if pydantic_ai.is_message(item):
+        return pydantic_ai.messages_in(item) or [Message("unknown", as_text(item))]
     if "role" in item:
-        return _messages(item, item.get("content"))
+        return _messages(item, as_list(item.get("parts")) or item.get("content"))
     if kind == "function_result":  # Google's Interactions API
         return [_result(item.get("call_id"), item.get("result"), name=item.get("name"))]
     return [responses.message_of(item)]
+
+
+def _is_google_prompt(item: dict[str, Any]) -> bool:
+    """Google's contents may omit the user's role. Other formats name the speaker in another way."""
+    parts = as_list(item.get("parts"))
+    if not parts or any(item[name] is not None for name in item.keys() - {"parts"}):
+        return False
+    return all(isinstance(part, str) or _is_google_user_part(as_dict(part)) for part in parts)
+
+
+def _is_google_user_part(part: dict[str, Any]) -> bool:
+    names = {name for name, value in part.items() if value is not None}
+    return not names.isdisjoint(_GOOGLE_USER_PARTS) and names.isdisjoint(("type", "kind"))
 
 
 def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:

@@ -34,7 +34,7 @@ def message_of(item: dict[str, Any]) -> Message:
     kind = as_text(item.get("type")) or "message"
     if "__enc__" in item:  # An item of an `EncryptedSession`.
         return unreadable(Placeholder.of("encrypted"))
-    if kind == "message" and "content" in item:
+    if kind == "message" and "content" in item and "role" in item:
         content = item["content"]
         role = role_of(item.get("role"))
         return Message(role=role, text=text_of(content), images=images_of(content))
@@ -51,8 +51,6 @@ def message_of(item: dict[str, Any]) -> Message:
         return _result_of(item)
     if kind.endswith(("_call", "_request")):
         return _call_of(item, kind)
-    if "type" in item:
-        return Message(role="unknown", text=f"[{kind}]")
     return Message(role="unknown", text=as_text(item))
 
 

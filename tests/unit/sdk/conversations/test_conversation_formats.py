@@ -1,5 +1,7 @@
 """Every format shows the same calls and results, and no JSON value makes the decoder raise."""
 
+import json
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -59,6 +61,26 @@ def test_unknown_data_is_shown_as_json_and_media_is_named():
     assert (unknown.text, other.text) == ('{"speaker": "x"}', '{"role": "user", "blocks": [1]}')
 
 
+@pytest.mark.parametrize(
+    "item",
+    [
+        {"parts": [{"text": "We will pay."}], "speaker": "bot"},
+        {"parts": [{"kind": "text", "text": "We will pay."}]},
+        {"parts": [{"part_kind": "text", "content": "We will pay."}]},
+        {"parts": [{"functionCall": {"name": "pay"}}]},
+        {"type": "TextMessage", "source": "bot", "content": "We will pay."},
+        {"sender": "bot", "content": "We will pay."},
+    ],
+)
+def test_a_message_in_an_unknown_format_is_nobodys(item):
+    assert messages_of(item) == [Message("unknown", json.dumps(item))]
+
+
+def test_googles_content_without_a_role_is_the_users():
+    for item in ({"parts": [{"text": "Hi"}]}, {"parts": ["Hi"], "role": None}):
+        assert messages_of(item) == [Message("user", "Hi")]
+
+
 def words_in(value):
     if isinstance(value, dict):
         return {*value, *words_in(list(value.values()))}
@@ -68,6 +90,7 @@ def words_in(value):
 
 
 OTHER_WORDS = {"mcp_approval_request", "function_call", "dynamic-tool", "parts", "functionCall"}
+OTHER_WORDS |= {"kind", "request", "response", "part_kind", "user-prompt", "tool-return"}
 WORDS = st.sampled_from(sorted(words_in(FORMATS) | OTHER_WORDS))
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | WORDS | st.text(max_size=3),
