@@ -37,6 +37,10 @@ def _has_ended(tool: object) -> bool:
     return isinstance(tool, asyncio.Task) and tool.done()
 
 
+def _is_running(tool: object) -> bool:
+    return isinstance(tool, asyncio.Task) and not tool.done()
+
+
 @dataclass
 class _Key:
     """Who has read and written one key."""
@@ -53,10 +57,15 @@ class _Key:
     refused: set[object] = field(default_factory=set)
     """The tools that were told to read again since the last write."""
 
-    def is_outdated_for(self, tool: object) -> bool:
+    def is_outdated_for(self, tool: object, owner: object) -> bool:
         if tool in self.current or tool in self.overtaken:
             return tool in self.overtaken
-        has_read_again = bool(self.current) and (tool in self.refused or not self.is_contested)
+        # Only a task that has ended, or a thread, can have read for this tool.
+        helpers = [each for each in self.current - {self.writer, owner} if not _is_running(each)]
+        if tool in self.refused:
+            has_read_again = bool(self.current)
+        else:
+            has_read_again = bool(helpers) and not self.is_contested
         return tool in self.rivals and tool is not self.writer and not has_read_again
 
     def overtake_all_but(self, tool: object, owner: object) -> None:
@@ -97,7 +106,7 @@ class ParallelTools:
     def check_overwrite(self, address: bytes) -> None:
         """Raise ConflictError if the current tool has read the key, but not its last write."""
         tool, key = _current_tool(), self._keys.get(address)
-        if key is not None and key.is_outdated_for(tool):
+        if key is not None and key.is_outdated_for(tool, self._owner):
             key.refused.add(tool)
             names = names_in(address)
             raise ConflictError(

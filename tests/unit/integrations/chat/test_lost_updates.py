@@ -168,8 +168,7 @@ async def test_a_read_in_a_task_of_its_own_cannot_undo_another_tools_write(state
         await has_read.wait()
         cart = await READS[first](client, step) if first in READS else ["bag"]
         step.put("carts", "ada", [*cart, "tea"])
-        if first in READS:
-            await step.get("carts", "ada")  # As for its answer, or by a third tool.
+        await step.get("carts", "ada")  # As for its answer.
         has_written.set()
 
     async def add_milk():
@@ -185,6 +184,36 @@ async def test_a_read_in_a_task_of_its_own_cannot_undo_another_tools_write(state
         await asyncio.gather(add_tea(), add_milk())
         step.append(DONE)
     assert statehouse.get("carts", "ada") == ["bag", "tea", "milk"]
+
+
+async def test_a_third_tools_read_does_not_excuse_an_old_read_in_a_task(statehouse):
+    in_turn = asyncio.Barrier(3)
+
+    async def add_milk():
+        (cart,) = await asyncio.gather(step.get("carts", "ada"))
+        for _ in range(3):
+            await in_turn.wait()
+        with a_conflict():
+            step.put("carts", "ada", [*cart, "milk"])
+        await in_turn.wait()
+
+    async def empty():
+        await in_turn.wait()
+        step.put("carts", "ada", [])
+        for _ in range(3):
+            await in_turn.wait()
+
+    async def show():
+        for _ in range(2):
+            await in_turn.wait()
+        assert await step.get("carts", "ada") == []
+        for _ in range(2):
+            await in_turn.wait()
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await asyncio.gather(add_milk(), empty(), show())
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == []
 
 
 async def test_tools_that_read_in_tasks_may_take_turns_and_their_caller_may_overwrite(statehouse):
