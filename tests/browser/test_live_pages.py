@@ -201,8 +201,11 @@ def test_the_cluster_page_lists_a_problem_that_begins_while_it_is_open(open_cons
         client.put("a", "k", 1)
         page = open_console("/cluster", address=address)
         expect(page.locator(".card .up")).to_have_count(3)
-        cluster.kill(eventually(cluster.leader) % 3 + 1)
+        follower = eventually(cluster.leader) % 3 + 1
+        cluster.kill(follower)
         expect(page.locator(".problems")).to_contain_text("statehousequorumatrisk")
+        expect(page.locator(".card:has(.down) b")).to_have_text(f"n{follower}")
+        check_page(page, "dead-node")
         page.close()
 
 
