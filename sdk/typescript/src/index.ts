@@ -5,6 +5,7 @@
  * @packageDocumentation
  */
 export { Chat, type ChatOptions, type ChatPage, type ChatReadOptions } from "./chat.js";
+export type { Lease } from "./client.js";
 export { type Commit, Statehouse } from "./client.js";
 export {
   ConflictError,
@@ -19,7 +20,6 @@ export {
   type Written,
 } from "./errors.js";
 export type { Json } from "./json.js";
-export type { Lease } from "./lease.js";
 export type { Listing } from "./listing.js";
 export type {
   ConversationOptions,

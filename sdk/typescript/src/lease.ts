@@ -1,25 +1,19 @@
 /** A lock that is held while a function runs. */
-import type { Statehouse } from "./client.js";
 import { StatehouseError } from "./errors.js";
-import type { RequestOf } from "./transport.js";
+import type { RequestOf, Transport } from "./transport.js";
 
 const TTL_S = 30;
 const RENEWAL_MS = (1000 * TTL_S) / 3;
 
-/** A lease that `Statehouse.lease` holds. */
-export interface Lease {
-  client: Statehouse;
-  agentId: string;
-}
-
 export async function withLease<Result>(
-  lease: Lease,
+  transport: Transport,
+  agentId: string,
   name: string,
-  run: (lease: Lease) => Result | Promise<Result>,
+  run: () => Result | Promise<Result>,
 ): Promise<Result> {
   const commit = (operation: RequestOf<"commit">["operations"][number]) =>
-    lease.client.transport.call("commit", { operations: [operation] });
-  const names = { agent_id: lease.agentId, name };
+    transport.call("commit", { operations: [operation] });
+  const names = { agent_id: agentId, name };
   const acquired = await commit({
     op: "acquire_lease",
     ...names,
@@ -37,7 +31,7 @@ export async function withLease<Result>(
 
   let result: Result;
   try {
-    result = await run(lease);
+    result = await run();
   } catch (error) {
     await release().catch(() => {}); // Do not mask the function's error.
     throw error;
