@@ -9,3 +9,9 @@ def nonempty_path(text: str) -> Path:
     if not text:
         raise argparse.ArgumentTypeError("the path is empty; is a shell variable unset?")
     return Path(text)
+
+
+def nonempty_commit(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError("the commit is empty; is a shell variable unset?")
+    return text

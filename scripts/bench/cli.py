@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from scripts.arguments import nonempty_path
+from scripts.arguments import nonempty_commit, nonempty_path
 from scripts.bench import chart, machine, pages, tables
 from scripts.bench.errors import SaturatedError, SkippedError
 from scripts.bench.results import Report
@@ -89,12 +89,6 @@ COMPANIONS: Final = {"saturation": "follower_reads", "age": "deep_agent"}
 """The section that another one runs too. It can also be measured and saved alone."""
 
 
-def _commit(text: str) -> str:
-    if not text:
-        raise argparse.ArgumentTypeError("the commit is empty; is a shell variable unset?")
-    return text
-
-
 def _parser() -> argparse.ArgumentParser:
     sections = [
         f"  {name:<18}{summary}{' (optional)' if name in OPTIONAL else ''}"
@@ -131,7 +125,7 @@ def _parser() -> argparse.ArgumentParser:
     option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
     option(
         "--release",
-        type=_commit,
+        type=nonempty_commit,
         metavar="COMMIT",
         help="age, deep_agent, first_search: measure it too",
     )

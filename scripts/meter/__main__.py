@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from scripts.arguments import nonempty_commit
 from scripts.bench.checkout import export
 from scripts.bench.run import ROOT
 from scripts.meter.processes import Profile, measure, total
@@ -31,7 +32,9 @@ def _options() -> argparse.Namespace:
         "--top", type=int, default=0, metavar="N", help="list the N costliest functions of each"
     )
     exclusive = parser.add_mutually_exclusive_group()
-    exclusive.add_argument("--commit", help="count this commit instead of the working tree")
+    exclusive.add_argument(
+        "--commit", type=nonempty_commit, help="count this commit instead of the working tree"
+    )
     exclusive.add_argument("--save", action="store_true", help="replace the saved counts")
     options = parser.parse_args()
     if sys.platform != "linux" or sys.version_info[:2] != (3, 11):
