@@ -85,7 +85,7 @@ def live_line() -> Iterator[Callable[[str], None]]:
 
 
 _UNSAFE_CHARACTER = re.compile(f"[{''.join(map(chr, JSON_ESCAPES))}]")
-"""Unless all of a text is ASCII, `str.translate` takes ten times as long as this search."""
+"""Unless all of a text is ASCII, `str.translate` takes several times as long as this search."""
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
@@ -95,6 +95,8 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     is_ascii = codecs.lookup(sys.stdout.encoding or "utf-8").name != "utf-8"
     text = json.dumps(value, ensure_ascii=is_ascii, default=methodcaller("to_dict"), **layout)
     # These characters occur only inside JSON strings, where escaping them preserves the value.
+    if text.isascii():
+        return text.translate(JSON_ESCAPES)
     return _UNSAFE_CHARACTER.sub(lambda match: JSON_ESCAPES[ord(match[0])], text)
 
 
