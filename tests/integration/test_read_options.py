@@ -70,7 +70,7 @@ def origins(client, run, agent_id):
     def blame(versions_max=500, bytes_max=10**7):
         at, bounds = client.head().commit_ts, {"versions_max": versions_max, "bytes_max": bytes_max}
         fields = run(lambda other: blame_fields(other, agent_id, "k", at, **bounds))
-        return {name: (field.version, is_certain) for name, (field, is_certain) in fields.items()}
+        return {name: (field.version, not field.is_uncertain) for name, field in fields.items()}
 
     return blame
 

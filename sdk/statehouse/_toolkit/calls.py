@@ -94,16 +94,11 @@ def replay_generation(
 
 async def blame_fields(
     client: AsyncStatehouse, agent_id: str, key: str, at: int, *, versions_max: int, bytes_max: int
-) -> dict[str, tuple[FieldBlame, bool]]:
-    """Return the commit that set each field of a key, and whether that is certain.
-
-    It is not if the search ends at a bound, or at a version that is erased, trimmed or large.
-    """
+) -> dict[str, FieldBlame]:
+    """Like `client.blame` for one key. A bound or a large version also makes a field uncertain."""
     fields = {"key": key, "fields": True, "versions_max": versions_max, "bytes_max": bytes_max}
     request = scope_of(client).request(BlameRequest, {}, agent_id=agent_id, at=at, **fields)
-    session = session_of(client)
-    origins: dict[str, tuple[FieldBlame, bool]] = await session.run(history.blame_fields, request)
-    return origins
+    return await session_of(client).run(history.blame_fields, request)
 
 
 async def require_one_cluster(client: AsyncStatehouse) -> None:

@@ -59,6 +59,8 @@ class FieldBlame(Model):
         metadata: The transaction's metadata.
         agent_id: The agent that was written to.
         login: The authenticated user, or empty if the node did not require authentication.
+        is_uncertain: The version before is erased or trimmed, so the field was set by this one or
+            an earlier one. `txn_id`, `metadata` and `login` are then empty.
     """
 
     field: str
@@ -69,6 +71,7 @@ class FieldBlame(Model):
     metadata: Metadata
     agent_id: str
     login: str = ""
+    is_uncertain: bool = False
 
 
 @dataclass(frozen=True, slots=True)

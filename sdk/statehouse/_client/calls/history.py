@@ -171,15 +171,13 @@ async def diff_with_ttls(
     return diff, retimed
 
 
-async def blame_fields(
-    session: Session, request: wire.BlameRequest
-) -> dict[str, tuple[FieldBlame, bool]]:
-    """Fetch the origin of each field of one key, and whether it is certain."""
+async def blame_fields(session: Session, request: wire.BlameRequest) -> dict[str, FieldBlame]:
+    """Fetch the origin of each field of one key."""
     responses = await session.collect(request)
     if not responses[-1].is_narrowed:
         raise too_old_to("blame a single key")
     rows = [row for response in responses for key in response.keys for row in key.fields]
-    return {row.field: (decode.from_wire(row), not row.is_uncertain) for row in rows}
+    return {row.field: decode.from_wire(row) for row in rows}
 
 
 async def explain(session: Session, request: wire.ExplainRequest) -> Explanation:

@@ -129,12 +129,12 @@ def blame(settings: Settings, agent: str, at: Point | None, prefix: str, no_fiel
 
 def _row(name: str, setter: KeyVersion | FieldBlame) -> tuple[object, ...]:
     timestamp = format_ts(setter.committed_at)
-    is_trimmed = not setter.txn_id
     author = "  ".join(format_author(setter.metadata.actor, setter.login))
-    attribution = (
-        ("", "trimmed") if is_trimmed else (author, one_line(shown_reason(setter.metadata)))
-    )
-    return (one_line(name), setter.version, setter.commit_ts, timestamp, *attribution)
+    if isinstance(setter, FieldBlame) and setter.is_uncertain:
+        reason = "unknown: set then or earlier, in erased or trimmed history"
+    else:
+        reason = one_line(shown_reason(setter.metadata)) if setter.txn_id else "trimmed"
+    return (one_line(name), setter.version, setter.commit_ts, timestamp, author, reason)
 
 
 @command()

@@ -50,6 +50,21 @@ def test_blame_shows_the_commit_of_each_key_and_field(ctl, ts, sample_data):
     assert [(key["key"], key["last"]["version"]) for key in document] == [("goal", 1)]
 
 
+def test_blame_names_nobody_for_a_field_that_an_erased_version_may_have_set(ctl, client):
+    client.put("a", "loan", {"title": "Emma"}, actor="lender")
+    renewed = client.put("a", "loan", {"title": "Emma", "days": 7}, actor="renewer")
+    client.put("a", "loan", {"title": "Emma", "days": 14}, actor="extender")
+    client.erase("a", key="loan", before=renewed, reason="asked", timeout=0)
+
+    title, days = client.blame("a")[0].fields.values()
+    assert (title.is_uncertain, title.commit_ts, title.metadata.actor) == (True, renewed, "")
+    assert (days.is_uncertain, days.metadata.actor) == (False, "extender")
+    *_, title_line, days_line = ctl("blame", "a").lines
+    assert "unknown: set then or earlier" in title_line
+    assert "renewer" not in title_line
+    assert "extender" in days_line
+
+
 def test_blame_without_keys(ctl):
     result = ctl("blame", "a", "--prefix", "x")
     assert result.out == "Agent 'a' has no keys with prefix 'x' at that point.\n"
