@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 
+from statehouse_proto.v2 import cluster_pb2
+
 from statehouse._client.aio.group import AsyncGroup
-from statehouse._client.calls import cluster
+from statehouse._client.calls import cluster, reads
+from statehouse._client.wire import requests
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus, StateCopy
 
@@ -170,7 +173,7 @@ class AsyncCluster(AsyncGroup):
             PermissionDeniedError: The caller may not take backups.
         """
         self._scope.check_unfenced()
-        await self._session.run(cluster.record_backup)
+        await self._session.run(reads.read_one, cluster_pb2.RecordBackupRequest())
 
     async def record_erasure_export(self) -> None:
         """Report that the erasure log is up to date, for the alert `StatehouseErasureLogStale`.
@@ -182,7 +185,7 @@ class AsyncCluster(AsyncGroup):
             PermissionDeniedError: The caller may not take backups.
         """
         self._scope.check_unfenced()
-        await self._session.run(cluster.record_erasure_export)
+        await self._session.run(reads.read_one, cluster_pb2.RecordErasureExportRequest())
 
     async def record_thread_expiry(self) -> None:
         """Report an expiry of the namespace's idle threads, for `StatehouseThreadExpiryOverdue`.
@@ -194,7 +197,10 @@ class AsyncCluster(AsyncGroup):
             PermissionDeniedError: The caller may not write to the whole namespace.
         """
         self._scope.check_unfenced()
-        await self._session.run(cluster.record_thread_expiry, self._scope.namespace)
+        request = requests.build(
+            cluster_pb2.RecordThreadExpiryRequest, namespace=self._scope.namespace
+        )
+        await self._session.run(reads.read_one, request)
 
     async def export_erasures(self, *, after: int = 0) -> ErasureExport:
         """Return the erasures of all namespaces, including all acknowledged before the call.

@@ -5,8 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from statehouse_proto.v2 import cluster_pb2
+
 from statehouse._client.blocking.group import Group
-from statehouse._client.calls import cluster
+from statehouse._client.calls import cluster, reads
+from statehouse._client.wire import requests
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus, StateCopy
 
@@ -171,7 +174,7 @@ class Cluster(Group):
             PermissionDeniedError: The caller may not take backups.
         """
         self._scope.check_unfenced()
-        self._session.run(cluster.record_backup)
+        self._session.run(reads.read_one, cluster_pb2.RecordBackupRequest())
 
     def record_erasure_export(self) -> None:
         """Report that the erasure log is up to date, for the alert `StatehouseErasureLogStale`.
@@ -183,7 +186,7 @@ class Cluster(Group):
             PermissionDeniedError: The caller may not take backups.
         """
         self._scope.check_unfenced()
-        self._session.run(cluster.record_erasure_export)
+        self._session.run(reads.read_one, cluster_pb2.RecordErasureExportRequest())
 
     def record_thread_expiry(self) -> None:
         """Report an expiry of the namespace's idle threads, for `StatehouseThreadExpiryOverdue`.
@@ -195,7 +198,10 @@ class Cluster(Group):
             PermissionDeniedError: The caller may not write to the whole namespace.
         """
         self._scope.check_unfenced()
-        self._session.run(cluster.record_thread_expiry, self._scope.namespace)
+        request = requests.build(
+            cluster_pb2.RecordThreadExpiryRequest, namespace=self._scope.namespace
+        )
+        self._session.run(reads.read_one, request)
 
     def export_erasures(self, *, after: int = 0) -> ErasureExport:
         """Return the erasures of all namespaces, including all acknowledged before the call.

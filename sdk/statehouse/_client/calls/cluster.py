@@ -232,22 +232,6 @@ async def transfer_leadership(session: Session, name: str | None) -> Leader:
     return Leader(response.leader_name, response.leader_address, response.term)
 
 
-async def record_backup(session: Session) -> None:
-    """Report a stored backup. Safe to repeat, because it only sets a metric."""
-    await reads.read_one(session, cluster.RecordBackupRequest())
-
-
-async def record_erasure_export(session: Session) -> None:
-    """Report an up-to-date erasure log. Safe to repeat, because it only sets a metric."""
-    await reads.read_one(session, cluster.RecordErasureExportRequest())
-
-
-async def record_thread_expiry(session: Session, namespace: str) -> None:
-    """Report an expiry of idle threads. Safe to repeat, because it only sets a metric."""
-    request = requests.build(cluster.RecordThreadExpiryRequest, namespace=namespace)
-    await reads.read_one(session, request)
-
-
 async def export_erasures(session: Session, after: int) -> ErasureExport:
     """Return the erasures after a commit, in pages so that each fits into the client's timeout."""
     erasures: list[ErasureRecord] = []

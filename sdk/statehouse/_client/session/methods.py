@@ -41,6 +41,8 @@ class Traits:
     """A node may first have to index a namespace, which a busy one does slowly."""
     may_use_follower: bool = False
     """The setting `follower_reads` takes it off the leader."""
+    is_traced: bool = True
+    """It gets a span, if its request names a namespace."""
     reached_field: str = "served_at"
     """The field of its response with a commit_ts that the cluster has reached, if it has one."""
 
@@ -62,20 +64,21 @@ TRAITS: Final = {
     **_rows("Commit", Rule.OP_ID, is_short=True, reached_field="commit_ts"),
     **_reads("Get", has_values=True, may_be_large=True, may_use_follower=True, is_short=True),
     **_reads("GetMany", has_values=True, may_be_large=True, may_use_follower=True),
-    **_reads("GetPart", may_be_large=True),
+    **_reads("GetPart", may_be_large=True, is_traced=False),
     **_reads("Scan ReadMany", has_values=True, may_use_follower=True),
     **_reads("ListKeys", may_use_follower=True),
     **_reads("Replay Versions Blame Explain Impact Diff RecentAgents RecentRuns", has_values=True),
     **_reads("ListAttributeHistory FindMemories", is_long=True),
     **_reads(
-        "ListAgents ListNamespaces ListLeases WaitForLease Resolve Activity ListLabels Lineage"
+        "ListAgents ListNamespaces ListLeases Resolve Activity ListLabels Lineage"
         " GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess ReplayAccess"
         " PreviewErasure ListErasures Status GetLoad CopyState RecordBackup GetAttributes"
         " FindAgents FindText GetIdempotencyKey ListOwnerships Nearest IdleAgents"
-        " RecordErasureExport RecordThreadExpiry"
+        " RecordErasureExport"
     ),
+    **_reads("WaitForLease RecordThreadExpiry", is_traced=False),
     # Nobody can read an upload, and the cluster discards a duplicate when it has been idle.
-    **_rows("BeginUpload UploadPart AbortUpload", Rule.READ),
+    **_rows("BeginUpload UploadPart AbortUpload", Rule.READ, is_traced=False),
     # It changes no data.
     **_rows("CommitNoOp", Rule.READ),
     # It carries other calls, and each follows its own rule.

@@ -15,11 +15,10 @@ from typing import Any, Final, Self, TypeVar, cast
 from opentelemetry import trace
 from opentelemetry.trace import Span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.session import streams
-from statehouse._client.session.methods import METHODS
+from statehouse._client.session.methods import METHODS, TRAITS
 from statehouse._client.session.resumption import StreamPosition
 from statehouse._client.session.retry import RetryState
 from statehouse._client.session.session import Attempt, Session
@@ -51,9 +50,6 @@ TRACEPARENTS_MAX: Final = 10_000
 
 _RESULT_FIELDS: Final = ("records", "keys", "results")
 """The response fields that hold the results of a read."""
-
-_PART_METHODS: Final = ("BeginUpload", "UploadPart", "AbortUpload", "GetPart")
-_UNTRACED_METHODS: Final = {*methods(CLUSTER_SERVICE), *_PART_METHODS, "WaitForLease"}
 
 _tracer: Final = trace.get_tracer("statehouse")
 
@@ -229,20 +225,21 @@ def _traceparent(span: Span, metadata: state.Metadata) -> str:
 
 def _attributes(name: str, request: Any) -> Attributes | None:
     """Return the span attributes for a request, or None if it is not traced."""
-    targets, operation, metadata = [request], SEARCH, None
-    if name == "Commit":
+    targets: Sequence[Any] = [request]
+    operation, metadata = SEARCH, None
+    if isinstance(request, state.CommitRequest):
         targets, metadata = request.operations or request.preconditions, request.metadata
         operation = _operation_of(request.operations)
-    elif name == "ReadMany":
+    elif isinstance(request, state.ReadManyRequest):
         targets = request.queries
     namespaces = {getattr(target, "namespace", "") for target in targets}
-    if name in _UNTRACED_METHODS or not any(namespaces) or any(map(_is_renewal, targets)):
+    if not TRAITS[name].is_traced or not any(namespaces) or any(map(_is_renewal, targets)):
         return None
     agent_targets = [target for target in targets if getattr(target, "agent_id", "")]
     agents = {f"{target.namespace}/{target.agent_id}" for target in agent_targets}
     keys = [target.key for target in targets if getattr(target, "key", "")]
     keys += getattr(request, "keys", ())
-    attributes = {
+    attributes: dict[str, Any] = {
         "db.system.name": "statehouse",
         "db.operation.name": name,
         "db.namespace": _single_name(namespaces),
