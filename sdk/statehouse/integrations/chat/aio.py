@@ -9,6 +9,7 @@ from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clie
 from statehouse.integrations.chat.log import ChatCommit, ChatPage, MessageLog, checked_id
 from statehouse.integrations.chat.rerun import rerun_steps
 from statehouse.integrations.chat.step import BaseStep
+from statehouse.integrations.chat.step_reads import notes_caller
 from statehouse.models import ReplayEvent, Rerun, SearchHit
 from statehouse.models.events import WriteFields
 
@@ -16,19 +17,22 @@ from statehouse.models.events import WriteFields
 class AsyncChatStep(BaseStep):
     """A `ChatStep` for asyncio. Concurrent tasks, such as parallel tool calls, may share one."""
 
+    @notes_caller
     async def get(
         self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
     ) -> Any:
         """Read a value, and record its version. See `ChatStep.get`."""
-        record = await self.get_state(agent_id, key, namespace=namespace)
+        record = await self._get_state(self._clients.aio, agent_id, key, namespace)
         return record.value if record.exists else default
 
+    @notes_caller
     async def get_state(
         self, agent_id: str, key: str, *, namespace: str | None = None
     ) -> StateResult:
         """Read a record, and record its version. See `ChatStep.get_state`."""
         return await self._get_state(self._clients.aio, agent_id, key, namespace)
 
+    @notes_caller
     async def search(
         self, agent_id: str, query: str, *, namespace: str | None = None, **options: Any
     ) -> list[SearchHit]:

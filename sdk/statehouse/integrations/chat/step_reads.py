@@ -6,15 +6,24 @@ against the stored key, and so cannot see that two tools of one step have both b
 
 A tool may read in a task of its own, as `gather` does, and asyncio does not tell whose that is.
 So a write whose own task has not read the key is refused if it may rest on such a read that is old.
+A later read excuses it only if that is known to be the tool's, or follows the refusal.
 """
 
 import asyncio
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import wraps
+from typing import Any, Final, TypeVar, cast
 
 from statehouse import ConflictError, StateResult
 from statehouse._toolkit.calls import Agent, OutsideReads, Seen, Span, key_address, names_in
+
+_Read = TypeVar("_Read", bound=Callable[..., Awaitable[Any]])
+
+_caller: Final[ContextVar[object]] = ContextVar("caller", default=None)
+"""The tool that has asked for the current read, which may run in another task."""
 
 
 def _current_tool() -> object:
@@ -37,8 +46,31 @@ def _has_ended(tool: object) -> bool:
     return isinstance(tool, asyncio.Task) and tool.done()
 
 
-def _is_running(tool: object) -> bool:
-    return isinstance(tool, asyncio.Task) and not tool.done()
+def notes_caller(read: _Read) -> _Read:
+    """Make an async method know the tool that calls it, as in `gather(step.get(...))`."""
+    return cast(_Read, _CallerBinding(read))
+
+
+class _CallerBinding:
+    """Only the lookup of an async method runs in its caller's task for certain."""
+
+    def __init__(self, read: Callable[..., Awaitable[Any]]) -> None:
+        self._read = read
+
+    def __get__(self, step: object, kind: type | None = None) -> Callable[..., Awaitable[Any]]:
+        if step is None:
+            return self._read
+        method, caller = self._read.__get__(step), _current_tool()
+
+        @wraps(method)
+        async def read(*arguments: Any, **options: Any) -> Any:
+            token = _caller.set(caller)
+            try:
+                return await method(*arguments, **options)
+            finally:
+                _caller.reset(token)
+
+        return read
 
 
 @dataclass
@@ -52,32 +84,26 @@ class _Key:
     """The tool that buffered the last write."""
     rivals: set[object] = field(default_factory=set)
     """What was running when a value was replaced that a reader may have handed on."""
-    is_contested: bool = False
-    """Whether one of those reads was not the writer's, so that a later read proves nothing."""
+    callers: set[object] = field(default_factory=set)
+    """The tools that have asked for the current value, in whichever task it was read."""
     refused: set[object] = field(default_factory=set)
     """The tools that were told to read again since the last write."""
 
-    def is_outdated_for(self, tool: object, owner: object) -> bool:
+    def is_outdated_for(self, tool: object) -> bool:
         if tool in self.current or tool in self.overtaken:
             return tool in self.overtaken
-        # Only a task that has ended, or a thread, can have read for this tool.
-        helpers = [each for each in self.current - {self.writer, owner} if not _is_running(each)]
-        if tool in self.refused:
-            has_read_again = bool(self.current)
-        else:
-            has_read_again = bool(helpers) and not self.is_contested
+        has_read_again = tool in self.callers or (tool in self.refused and bool(self.current))
         return tool in self.rivals and tool is not self.writer and not has_read_again
 
     def overtake_all_but(self, tool: object, owner: object) -> None:
         others, has_read = self.current - {tool}, tool in self.current
         if len(others) > 1 and not has_read:
             self.rivals |= _running_tools() - {tool}
-            self.is_contested = True
         elif any(map(_has_ended, others)):
             # The task that runs the tools may mean to overwrite what they have left.
             self.rivals |= _running_tools() - {tool, owner}
-            self.is_contested |= has_read
         self.refused.clear()
+        self.callers.clear()
         self.overtaken |= others
         self.current &= {tool}
 
@@ -99,6 +125,7 @@ class ParallelTools:
             if shows_buffer or key.writer is None:
                 key.overtaken.discard(tool)
                 key.current.add(tool)
+                key.callers.add(_caller.get())
             else:
                 key.current.discard(tool)
                 key.overtaken.add(tool)
@@ -106,7 +133,7 @@ class ParallelTools:
     def check_overwrite(self, address: bytes) -> None:
         """Raise ConflictError if the current tool has read the key, but not its last write."""
         tool, key = _current_tool(), self._keys.get(address)
-        if key is not None and key.is_outdated_for(tool, self._owner):
+        if key is not None and key.is_outdated_for(tool):
             key.refused.add(tool)
             names = names_in(address)
             raise ConflictError(

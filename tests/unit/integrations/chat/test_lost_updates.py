@@ -216,6 +216,57 @@ async def test_a_third_tools_read_does_not_excuse_an_old_read_in_a_task(statehou
     assert statehouse.get("carts", "ada") == []
 
 
+@pytest.mark.parametrize("third", ["get", "get in a task"])
+@pytest.mark.parametrize("first", ["step", "helper"])
+async def test_nor_does_a_third_read_by_a_task_that_has_ended(statehouse, first, third):
+    has_read, was_shown = asyncio.Event(), asyncio.Event()
+
+    async def helper(*names):
+        return await step.get(*names)
+
+    async def add_milk():
+        (cart,) = await asyncio.gather((step.get if first == "step" else helper)("carts", "ada"))
+        has_read.set()
+        await was_shown.wait()
+        with a_conflict():
+            step.put("carts", "ada", [*cart, "milk"])
+        (cart,) = await asyncio.gather(helper("carts", "ada"))
+        step.put("carts", "ada", [*cart, "milk"])
+
+    async def empty():
+        await has_read.wait()
+        step.put("carts", "ada", [])
+
+    async def show(emptying):
+        await emptying
+        assert await READS[third](client, step) == []
+        was_shown.set()
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        await asyncio.gather(add_milk(), show(asyncio.create_task(empty())))
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["milk"]
+
+
+@pytest.mark.parametrize("has_own_tasks", [False, True])
+async def test_one_tool_after_another_may_read_in_tasks(statehouse, has_own_tasks):
+    async def helper():
+        return await step.get("carts", "ada")
+
+    async def add(item):
+        (cart,) = await asyncio.gather(helper())
+        step.put("carts", "ada", [*cart, item])
+
+    async def empty():
+        step.put("carts", "ada", [])
+
+    async with AsyncStatehouse() as client, AsyncChat("ada", client).step() as step:
+        for tool in (add("tea"), empty(), add("milk"), add("jam")):
+            await (asyncio.create_task(tool) if has_own_tasks else tool)
+        step.append(DONE)
+    assert statehouse.get("carts", "ada") == ["milk", "jam"]
+
+
 async def test_tools_that_read_in_tasks_may_take_turns_and_their_caller_may_overwrite(statehouse):
     one_at_a_time = asyncio.Lock()
 
