@@ -13,6 +13,7 @@ from google.adk.memory.memory_entry import MemoryEntry
 from google.adk.runners import Runner
 from google.adk.sessions import Session
 from google.genai.types import Content, Part, UserContent
+from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 
 from statehouse import Embedder, Statehouse, conversations
@@ -124,6 +125,36 @@ async def test_adk_replaces_the_memory_of_a_changed_event(client, meanwhile):
     assert await texts(service, "PIN") == []
     await service.add_session_to_memory(session_of(pin))
     assert await texts(service, "PIN") == ["PIN 7391"]
+
+
+@pytest.mark.parametrize("embedder", [None, EMBEDDER], ids=["keywords", "backfilled"])
+async def test_adk_tells_a_correction_from_a_changed_event_after_a_load(
+    url, client, tmp_path, embedder
+):
+    pin, card, code = event("pin", "PIN 7391"), event("card", "card 4111"), event("code", "code 55")
+    await StatehouseMemoryService(client).add_session_to_memory(session_of(pin, card, code))
+    correct(client, "PIN withheld")
+    if embedder:
+        client.backfill_embeddings(AGENT_ID, embedder)
+    file, namespace = tmp_path / "dump.json", str(uuid4())
+    options = ["--url", url, "--namespace"]
+    assert statehousectl(["dump", AGENT_ID, "-o", str(file), *options, client.namespace]) == 0
+    file.write_text(file.read_text("utf-8").replace("code 55", "code cut"), "utf-8")
+    assert statehousectl(["load", AGENT_ID, str(file), *options, namespace]) == 0
+    async with StatehouseMemoryService(url, namespace=namespace) as service:
+        await service.add_session_to_memory(session_of(pin, reworded(card, "card masked"), code))
+        found = await texts(service, "PIN card code")
+    assert sorted(found) == ["PIN withheld", "card masked", "code cut"]
+
+
+async def test_adk_keeps_an_earlier_memory_that_an_operator_has_restored(client):
+    pin, service = event("pin", "PIN withheld"), StatehouseMemoryService(client)
+    await service.add_session_to_memory(session_of(pin))
+    before = client.head().commit_ts
+    await service.add_session_to_memory(session_of(reworded(pin, "PIN 7391")))
+    client.rollback(AGENT_ID, before)
+    await service.add_session_to_memory(session_of(reworded(pin, "PIN 7391")))
+    assert await texts(service, "PIN") == ["PIN withheld"]
 
 
 async def test_adk_keeps_a_correction_whatever_becomes_of_the_event(client):

@@ -1,19 +1,34 @@
 """Decides whether an event that is added again changes its memory.
 
 The event wins, unless an operator has corrected, deleted or erased the memory. The key's history
-shows that. A digest in the memory would too, but would give away an erased PIN.
+shows that. A loaded dump has no history, so there a checksum does. It is in the attachment, which
+a correction drops: in the value, it would stay, and give away a PIN that an operator has removed.
 """
 
+import json
+import zlib
 from contextlib import aclosing
 from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, StateResult
+from statehouse._values.embedding import Attached, Embedding, fields_of, pack
 from statehouse.conversations._formats.content import as_dict
 
 ACTOR: Final = "google-adk"
 """Marks the service's own commits. An erasure keeps it."""
 _EVENT_FIELDS: Final = ("content", "author", "timestamp")
+_CHECKSUM: Final = "adk_checksum"
+
+
+def as_uncorrected(value: Any, embedding: Embedding | None) -> Attached:
+    """Return what the service stores for a memory."""
+    return Attached(value, pack({_CHECKSUM: _checksum(value)}, embedding))
+
+
+def _checksum(value: Any) -> int:
+    fields = [as_dict(value).get(name) for name in _EVENT_FIELDS]
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
 
 
 async def needs_update(
@@ -29,17 +44,26 @@ async def needs_update(
 
 async def _is_corrected(client: AsyncStatehouse, agent_id: str, row: StateResult) -> bool:
     """Look at the commit that first wrote the current value, since a backfill writes it again."""
-    origin = None
+    origin, has_replaced = None, False
     history = client.history(agent_id, row.key, end_ts=row.commit_ts, reverse=True)
     async with aclosing(history):
         async for version in history:
             if origin is not None and not origin.attached and version.value != origin.value:
+                has_replaced = version.exists
                 break
             if version.trimmed:
                 # Retention has taken that commit. It was no correction if it created the memory.
                 return origin is None or origin.version > 2
             origin = version
-    return origin is None or origin.metadata.actor != ACTOR
+    if origin is not None and origin.metadata.actor == ACTOR:
+        return False
+    # To restore an earlier memory over a later one is a correction too.
+    return has_replaced or not _has_checksum(row)
+
+
+def _has_checksum(row: StateResult) -> bool:
+    checksum = (fields_of(row.attachment) or {}).get(_CHECKSUM)
+    return checksum is not None and checksum == _checksum(row.value)
 
 
 async def _stays_deleted(
