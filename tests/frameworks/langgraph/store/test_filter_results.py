@@ -29,6 +29,7 @@ NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 
 class Size(Enum):
     SMALL = "s"
+    UNKNOWN = 0
 
 
 @pytest.fixture
@@ -96,6 +97,15 @@ def test_a_decimal_is_compared_with_stored_numbers(store, query):
     assert found(store, {"price": {"$lt": Decimal("5.00")}}, query=query) == [0, 2]
     assert found(store, {"price": {"$gt": Decimal("5.00")}}, query=query) == [1]
     assert found(store, {"price": {"$in": (Decimal("0.10"), 40)}}, query=query) == [1, 2]
+
+
+@pytest.mark.parametrize("query", [None, "at"])
+def test_a_datetime_is_compared_with_times_that_str_has_written(store, query):
+    times = [NOON + timedelta(hours=hours) for hours in (-1, 0, 1)]
+    fill(store, [{"at": str(time), "text": "at"} for time in times])
+    for name, compare in OPERATORS.items():
+        expected = [number for number, time in enumerate(times) if compare(time, NOON)]
+        assert found(store, {"at": {name: NOON}}, query=query) == expected, name
 
 
 def test_what_works_in_the_postgres_store_is_not_refused(store, postgres_database):

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
+from enum import Enum
 from typing import Any, TypeVar
 
 from langgraph.store.base import Item, get_text_at_path
@@ -191,6 +192,8 @@ def to_json(value: Any) -> Any:
 def _typed_to_json(value: Any) -> Any:
     if isinstance(value, date | time):
         return value.isoformat()
+    if isinstance(value, Enum):
+        return value.value  # The converter refuses an enum whose values differ in type.
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         # An item is read as plain JSON, so its annotations do not matter.
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
