@@ -32,6 +32,7 @@ from pydantic import BaseModel, SecretStr, v1
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, read_requests
 
 from statehouse import Statehouse, StatehouseError
+from tests.frameworks.support.official_databases import Target
 
 DOCS = Path(__file__).parents[5] / "docs"
 GUEST = {"configurable": {"thread_id": "guest"}}
@@ -179,6 +180,31 @@ def test_a_call_in_place_of_a_recorded_request_does_not_run(statehouse, tmp_path
     assert not marker.exists()
     with pytest.raises(LostValueError):
         read_requests(statehouse, "t", serde=JsonPlusSerializer())
+    assert marker.exists()
+
+
+ENCRYPTING = EncryptedSerializer(Reversal())
+UNRESTRICTED = EncryptedSerializer(Reversal(), JsonPlusSerializer())
+
+
+class UnjoinableSerializer(PlantingSerializer):
+    """Mixes formats, so that an export to SQLite must load the whole checkpoint."""
+
+    def dumps_typed(self, value):
+        return ("json", b"7") if value == "JSON" else super().dumps_typed(value)
+
+
+def test_an_export_runs_no_planted_call(statehouse, tmp_path):
+    marker, target = tmp_path / "ran", Target(tmp_path / "export.db", True)
+    planting = UnjoinableSerializer(call(0, "os", "mkdir", str(marker)))
+    graph(StatehouseSaver(statehouse, serde=planting)).invoke(
+        {"note": "PLANT", "order": "JSON"}, GUEST
+    )
+    for options in ((), ("--serde", f"{__name__}:ENCRYPTING")):
+        code, output = target.export(*options)
+        assert (code, marker.exists()) == (1, False), output
+    assert "cannot restore its objects of mkdir" in output
+    target.export("--serde", f"{__name__}:UNRESTRICTED")
     assert marker.exists()
 
 
