@@ -120,7 +120,7 @@ def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:
     is_empty = not (message.text or message.tool_calls or message.reasoning)
     if is_empty and content.results:
         return content.results
-    if message.role == "assistant":
+    if message.role == "assistant" and not (is_empty and _has_other_content(item)):
         # Results in the assistant's message answer its own calls, so they follow it.
         results = [replace(result, is_internal=True) for result in content.results]
         shown_text = shown_text_of(blocks, "\n\n") if content.texts else None
@@ -131,6 +131,12 @@ def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:
         return [replace(message, text=as_text(item))]
     # Results in the user's message answer the previous message, so they come first.
     return [*content.results, message]
+
+
+def _has_other_content(item: dict[str, Any]) -> bool:
+    """Tell a reply in an unknown format from an empty one, which may have fields such as an id."""
+    is_known = "content" in item or "parts" in item
+    return not is_known and any(item[name] for name in item.keys() - _BASIC_FIELDS - {"id"})
 
 
 def _all_calls(item: dict[str, Any], block_calls: list[ToolCall]) -> tuple[ToolCall, ...]:

@@ -76,6 +76,13 @@ def test_a_message_in_an_unknown_format_is_nobodys(item):
     assert messages_of(item) == [Message("unknown", json.dumps(item))]
 
 
+def test_a_reply_in_an_unknown_format_is_shown_and_an_empty_one_stays_empty():
+    item = {"role": "assistant", "blocks": [{"block_type": "text", "text": "We will pay."}]}
+    assert messages_of(item) == [Message("assistant", json.dumps(item))]
+    for fields in ({"id": "1"}, {"annotations": []}, {"content": None, "model": "m"}):
+        assert messages_of({"role": "assistant"} | fields) == [Message("assistant", "")]
+
+
 def test_googles_content_without_a_role_is_the_users():
     for item in ({"parts": [{"text": "Hi"}]}, {"parts": ["Hi"], "role": None}):
         assert messages_of(item) == [Message("user", "Hi")]
