@@ -120,7 +120,8 @@ def test_no_cursor_leads_to_a_deleted_chat_with_the_same_id(statehouse):
     chat.delete()
     chat.append(message("q-of-bob"))
     for commit_ts in commits:
-        forged = urlsafe_b64encode(json.dumps([f"{commit_ts}@", "", 2**40]).encode()).decode()
+        fields = [f"{commit_ts}@", "", 2**40, statehouse.head().commit_ts]
+        forged = urlsafe_b64encode(json.dumps(fields).encode()).decode()
         with pytest.raises(InvalidRequestError, match="not of this chat"):
             conversations.chat_history(statehouse, chat.agent_id, before=forged)
 

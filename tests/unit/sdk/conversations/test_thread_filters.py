@@ -34,7 +34,7 @@ def test_the_empty_fields_of_a_form_are_no_conditions():
         "where=a=1&where=a=2",
         "status=done",
         "status=failed&status=waiting",
-        "since=yesterday",
+        "since=someday",
         "until=9999999999999w+ago",
     ],
 )
