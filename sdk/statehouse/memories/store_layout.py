@@ -5,9 +5,10 @@ value is the item's value. So any write of that key leaves a valid item.
 
 The attachment has the vectors, and under "langgraph" a JSON object of details, all optional:
 "created_at", "updated_at", "has_ttl", "index" (the argument of `put`), "users" (the ids that the
-writing run named), "vector_fields" (what LangGraph's SQL stores call each of the vectors),
-"imported" with its "origin", and "edited" (by a tool that has no embedding model). If the agent id
-or the key had to be shortened, there are also "namespace" and "key".
+writing run named) with their "tenants" (each as NAME=VALUE), "vector_fields" (what LangGraph's SQL
+stores call each of the vectors), "imported" with its "origin", and "edited" (by a tool that has no
+embedding model). If the agent id or the key had to be shortened, there are also "namespace" and
+"key".
 
 People name that item `a/b/c/key`. Percent-encoding keeps such names unambiguous.
 """
@@ -37,6 +38,7 @@ WRITER_NAME_CHARS_MAX: Final = 256
 """A write's metadata has this much of the names of the thread and the node that made it."""
 
 USERS: Final = "users"
+TENANTS: Final = "tenants"
 VECTOR_FIELDS: Final = "vector_fields"
 
 

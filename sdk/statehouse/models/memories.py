@@ -22,6 +22,7 @@ class MemoryVersion(Model):
             one label is the id of a known user.
         users: The ids of the users that the writing run named, as attributes have them. They
             outlast the thread, and are empty unless `is_readable`.
+        tenants: The tenants that it named beside them, such as `org_id=acme`.
     """
 
     agent_id: str
@@ -31,3 +32,4 @@ class MemoryVersion(Model):
     threads: tuple[str, ...]
     origin: Literal["", "script", "import", "named-import", "lost-thread"]
     users: tuple[str, ...]
+    tenants: tuple[str, ...] = ()

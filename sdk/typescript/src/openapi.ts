@@ -2949,7 +2949,8 @@ export interface components {
          *
          *     It `is_job` if it runs without any checkpointer. Once the thread is erased, a job, or a task
          *     that `has_returned`, cannot put items into a namespace of which one label is the `thread_id`, or
-         *     the user's id in `run_metadata`. A running task can put none at all.
+         *     the user's id in `run_metadata`. A running task can put none at all. Each item records that id
+         *     and the user's tenant, for `forget`.
          */
         StoreStep: {
             thread_id: string;

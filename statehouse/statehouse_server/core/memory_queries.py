@@ -29,3 +29,4 @@ class MemoryVersion(NamedTuple):
     threads: tuple[str, ...] = ()
     origin: Origin = ""
     users: tuple[str, ...] = ()
+    tenants: tuple[str, ...] = ()

@@ -387,38 +387,37 @@ def test_a_number_in_a_name_is_no_evidence(client, file):
     assert order in forget(client, metadata={"user_id": "7"}, dry_run=True).proposed
 
 
-def expire_after_writing(client, folder, **metadata):
-    write_in_run(client, "expired", folder, "old-text", key="old", **metadata)
+def expire_after_writing(client, folder, user_id):
+    """Leave a memory that records a user and no tenant, as 0.16.0 did in any tenant."""
+    write_in_run(client, "expired", folder, "old-text", key="old", user_id=user_id)
     client.erase("expired", everything=True, remove=True, timeout=0)
 
 
 @pytest.mark.parametrize(
-    ("folder", "writer", "is_copied"),
+    ("folder", "is_copied"),
     [
-        (("notes", "7"), "globex", False),
-        (("notes", "ada"), "globex", False),
-        (("globex", "7"), "globex", False),
-        (("acme", "7"), "acme", True),
-        (("notes", A_UUID), "globex", True),
+        (("notes", "7"), False),
+        (("notes", "ada"), False),
+        (("globex", "7"), False),
+        (("acme", "7"), True),
+        (("notes", A_UUID), True),
     ],
 )
-def test_a_memory_that_outlasts_its_thread_may_be_another_tenants(
-    client, file, folder, writer, is_copied
-):
+def test_a_memory_that_outlasts_its_thread_may_be_another_tenants(client, file, folder, is_copied):
     user = {"user_id": folder[1]}
-    expire_after_writing(client, folder, **user, tenant=writer)
+    expire_after_writing(client, folder, **user)
     write_in_run(client, "own", ("notes", folder[1]), "own-text", **user, tenant="acme")
     report = exported(client, file, metadata=user)
     copy = file.read_text("utf-8")
     assert ("own-text" in copy, "old-text" in copy) == (True, is_copied)
-    doubts = [item.why.endswith("tenant of its writer is unknown") for item in report.proposed]
+    doubts = [item.why.endswith("may be in another tenant") for item in report.proposed]
     assert doubts == ([] if is_copied else [True])
 
 
 def test_naming_a_folder_does_not_take_what_a_known_namesake_may_have_written(client, file):
     acme, globex = ({"user_id": "7", "tenant": tenant} for tenant in ("acme", "globex"))
     request = {"metadata": acme, "memories": ["notes/7"]}
-    expire_after_writing(client, ("notes", "7"), **globex)
+    expire_after_writing(client, ("notes", "7"), "7")
     write_in_run(client, "own", ("notes", "7"), "own-text", **acme)
     assert forget(client, **request, dry_run=True).proposed == ()  # Ids may be unique.
 

@@ -13,6 +13,7 @@ from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange
 
 _KIND_FIELD: Final = "forget"
+_LACKS_TENANT_FIELD: Final = "forget_without_tenant"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +22,13 @@ class Erasure:
 
     item: Item
     commit_ts: int
+    lacks_tenant: bool = False
+    """The `Identity.lacks_tenant` of its plan, which the erased threads can no longer show."""
 
 
-def erasure_extra(item: Item) -> dict[str, str]:
+def erasure_extra(item: Item, *, lacks_tenant: bool = False) -> dict[str, str]:
     """Return the `extra` metadata of the commit that erases an item."""
-    return {_KIND_FIELD: item.kind}
+    return {_KIND_FIELD: item.kind} | ({_LACKS_TENANT_FIELD: "true"} if lacks_tenant else {})
 
 
 async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Erasure]:
@@ -39,6 +42,7 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
         kind = event.metadata.extra.get(_KIND_FIELD)
         if kind not in get_args(ItemKind):
             continue
+        lacks_tenant = _LACKS_TENANT_FIELD in event.metadata.extra
         for operation in event.operations:
             change = operation.system_change
             # An erasure of what precedes the first commit only waited for the disks.
@@ -47,5 +51,5 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
                 if change.key == ATTRIBUTES_KEY:  # See `Eraser._commit_only_thread`.
                     address = only_thread_in(operation.agent_id)
                 item = Item(cast("ItemKind", kind), address)
-                erasures.append(Erasure(item, change.before or event.commit_ts))
+                erasures.append(Erasure(item, change.before or event.commit_ts, lacks_tenant))
     return erasures

@@ -81,12 +81,14 @@ class Eraser:
         progress: ProgressCallback,
         *,
         shown_at: int = 0,
+        lacks_tenant: bool = False,
     ) -> None:
         self._client = client
         self._attempt = attempt
         self._metadata = metadata
         self._progress = progress
         self._shown_at = shown_at
+        self._lacks_tenant = lacks_tenant
         self._conflicts: Counter[Address] = Counter()
         self._changed_agents: set[str] = set()
         """The agents whose changes caused the latest conflict."""
@@ -155,11 +157,15 @@ class Eraser:
                     raise
                 continue  # The report proposes the fork, if it has values of its own.
             erased.add(part.address)
-            self._attempt.erasures.append(Erasure(part, status.before or status.commit_ts))
+            before = status.before or status.commit_ts
+            self._attempt.erasures.append(Erasure(part, before, self._lacks_tenant))
+
+    def _metadata_of(self, item: Item) -> dict[str, Any]:
+        return self._metadata | {"extra": erasure_extra(item, lacks_tenant=self._lacks_tenant)}
 
     async def _commit(self, item: Item, examined_at: int, *, is_busy: bool) -> ErasureStatus:
         address = item.address
-        metadata: dict[str, Any] = self._metadata | {"extra": erasure_extra(item)}
+        metadata = self._metadata_of(item)
         # Recorded requests are erased whoever made them, so a change decides nothing.
         if item.kind == "requests":
             return await self._client.erase(**address.erase_scope(), timeout=0, **metadata)
@@ -210,7 +216,7 @@ class Eraser:
                     **self._metadata,
                 )
             before = status.commit_ts
-        metadata: dict[str, Any] = self._metadata | {"extra": erasure_extra(item)}
+        metadata = self._metadata_of(item)
         return await self._client.erase(
             agent_id, key=ATTRIBUTES_KEY, before=before, timeout=0, **metadata
         )

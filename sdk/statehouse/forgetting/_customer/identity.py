@@ -7,9 +7,13 @@ neither. So how much an id proves depends on its form:
     a UUID              one person                    evidence
     serial, such as 7   several people                no evidence
     any other           several people                evidence
+
+The tenants of an id are those of its threads, and those that its runs recorded with their memories.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 from urllib.parse import unquote
@@ -24,9 +28,10 @@ from statehouse.conversations._decoding.tagging import (
     grouped,
 )
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.users import TENANT_NAMES
-from statehouse.errors import InvalidRequestError
+from statehouse.conversations.users import TENANT_NAMES, User
+from statehouse.errors import InvalidRequestError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
+from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.model import (
     Address,
     Request,
@@ -54,7 +59,9 @@ from statehouse.models.memories import MemoryVersion
 _TENANTS_SHOWN: Final = 20
 
 
-async def identify(client: AsyncStatehouse, request: Request) -> "Identity":
+async def identify(
+    client: AsyncStatehouse, request: Request, just_erased: Collection[Erasure] = ()
+) -> "Identity":
     """Read who has the id that a request names, in whatever tenant."""
     conditions = identifying_conditions(request.filter)
     ids = [attribute_value(value) for value in conditions.values()]
@@ -65,7 +72,24 @@ async def identify(client: AsyncStatehouse, request: Request) -> "Identity":
     if where:
         for agent in await client.tooling.attribute_history(where, users=ids, names=TENANT_NAMES):
             agents[agent.agent_id] = await _past_values(client, agent)
-    return Identity(client, request, agents)
+    written = await memories.written_for_users(client, request.customer_ids)
+    lacks_tenant = False
+    if any(version.tenants for version in written) and not other_conditions(request.filter):
+        if agents:
+            lacks_tenant = not any(map(_tenants_in, agents.values()))
+        else:
+            lacks_tenant = await _lacked_tenant(client, request, just_erased)
+    return Identity(client, request, agents, written, lacks_tenant=lacks_tenant)
+
+
+async def _lacked_tenant(
+    client: AsyncStatehouse, request: Request, just_erased: Collection[Erasure]
+) -> bool:
+    """Return whether the threads that a request has erased had no tenant."""
+    erasures = list(just_erased)
+    with suppress(PermissionDeniedError):  # The plan reports that.
+        erasures += await earlier_erasures(client, request)
+    return any(erasure.lacks_tenant for erasure in erasures)
 
 
 async def _past_values(client: AsyncStatehouse, agent: AttributeHistory) -> PastValues:
@@ -100,10 +124,19 @@ class Identity:
 
     Attributes:
         tenants: Those in which the id is used, whichever the request names.
+        written: The readable versions of memories whose runs had the id, in whatever tenant.
+        lacks_tenant: Whether some of those have a tenant, but neither the request nor any of the
+            customer's threads does. They may then be another customer's.
     """
 
     def __init__(
-        self, client: AsyncStatehouse, request: Request, agents: Mapping[str, PastValues]
+        self,
+        client: AsyncStatehouse,
+        request: Request,
+        agents: Mapping[str, PastValues],
+        written: Sequence[MemoryVersion],
+        *,
+        lacks_tenant: bool,
     ) -> None:
         self._client = client
         self._request = request
@@ -111,8 +144,13 @@ class Identity:
         self._beside_user = other_conditions(request.filter)
         """Any of this metadata may be the customer's tenant."""
         self._user_ids = set(map(attribute_value, user_conditions(request.filter).values()))
+        self._has_uuid = has_uuid(request.filter)
 
-        self.tenants = sorted(set().union(*map(_tenants_in, agents.values())))
+        self.written = written
+        self.lacks_tenant = lacks_tenant
+        self._tenants_of_writers = set(filter(None, map(self._recorded_tenants, written)))
+        of_threads = map(_tenants_in, agents.values())
+        self.tenants = sorted(set().union(*of_threads, *self._tenants_of_writers))
         wanted = Labels.of([request.filter.metadata]).indexed_pairs()
         wanted = [(name, value) for name, value in wanted if name not in user_metadata()]
         own = {
@@ -123,6 +161,8 @@ class Identity:
         self._own_threads = {name[: store_layout.WRITER_NAME_CHARS_MAX] for name in own}
         self._own_tenants = set(tenant_conditions(request.filter).values())
         self._own_tenants |= {value for values in own.values() for _, value in _tenants_in(values)}
+        for tenants in filter(self._are_own, self._tenants_of_writers):
+            self._own_tenants |= {value for _, value in tenants}
         self._own_labels = {*request.customer_ids, *self._beside_user.values(), *self._own_tenants}
 
         self._is_user: dict[str, bool] = {}
@@ -138,16 +178,16 @@ class Identity:
         named = {(name, value) for name, value in metadata.items() if name in TENANT_NAMES}
         # Many organizations have a workspace `main`, so that alone does not tell them apart.
         names_organization = any(not name.startswith("workspace") for name, _ in named)
-        if names_organization or has_uuid(self._request.filter):
+        if names_organization or self._has_uuid:
             return
-        candidates = []
+        candidates = [set(each - named) for each in self._tenants_of_writers if each > named]
         for values in self._agents.values():
             # Unlike `plan=free`, `customer=7` is a user if the thread's writer has declared so.
             names_user = not metadata.keys().isdisjoint(user_names(values))
             tenants = _tenants_in(values)
             if names_user and tenants > named:
                 candidates.append(tenants - named)
-        if _are_several(candidates):
+        if are_several(candidates):
             conditions = ["=".join(pair) for pair in sorted(set().union(*candidates))]
             raise InvalidRequestError(
                 "this id is used in several tenants, whose users may be different people:"
@@ -157,8 +197,31 @@ class Identity:
 
     @property
     def has_namesake(self) -> bool:
-        """Whether a thread has the customer's id in a tenant that is not theirs."""
+        """Whether a thread or a run has had the customer's id in a tenant that is not theirs."""
         return any(value not in self._own_tenants for _, value in self.tenants)
+
+    def has_own_tenant(self, version: MemoryVersion) -> bool:
+        """Return whether a version records the customer's id, and the tenant that is theirs."""
+        return self._are_own(self._recorded_tenants(version))
+
+    def other_tenants(self, version: MemoryVersion) -> list[User]:
+        """Return the tenants that a version records with the id, instead of the request's."""
+        return [
+            User(name, value)
+            for name, value in sorted(self._recorded_tenants(version))
+            if name in self._beside_user and value != attribute_value(self._beside_user[name])
+        ]
+
+    def _recorded_tenants(self, version: MemoryVersion) -> frozenset[Pair]:
+        """Return the tenants in which the customer's id wrote a version. A UUID needs none."""
+        if self._has_uuid or self._user_ids.isdisjoint(version.users):
+            return frozenset()
+        return memories.tenants_of(version)
+
+    def _are_own(self, tenants: frozenset[Pair]) -> bool:
+        """If the request names no tenant, `reject_if_ambiguous` has admitted only one."""
+        named = {(name, attribute_value(value)) for name, value in self._beside_user.items()}
+        return bool(tenants) and tenants >= named and not self.lacks_tenant
 
     # -- What is theirs ----------------------------------------------------------------------------
 
@@ -186,24 +249,29 @@ class Identity:
             return False
         return not any(version.threads for version in await self._versions_of(memory))
 
-    async def is_of_unknown_tenant(self, memory: Address, erased: Collection[str]) -> bool:
-        """Return whether a run with the customer's id wrote there, and nothing shows its tenant.
+    async def may_be_other_tenants(self, memory: Address, erased: Collection[str]) -> bool:
+        """Return whether a run with the customer's id wrote there, perhaps in another tenant.
 
-        A version records only its user. So once the thread of globex's user 7 has expired, what it
-        wrote in `notes/7` looks like a note of acme's user 7.
+        A version of 0.16.0 records only its user. So once the thread of globex's user 7 has
+        expired, what it wrote in `notes/7` looks like a note of acme's user 7.
 
         Args:
             memory: A memory or a folder.
             erased: The threads that this request has erased, which were the customer's.
         """
-        if has_uuid(self._request.filter) or not (self._own_tenants and memory.is_in_store):
+        if self._has_uuid or not memory.is_in_store:
+            return False
+        if self.lacks_tenant:
+            return any(map(self._recorded_tenants, await self._versions_of(memory)))
+        if not self._own_tenants:
             return False
         if self._own_tenants.intersection(_folder_of(memory)) - self._request.customer_ids:
             return False
         known = {name[: store_layout.WRITER_NAME_CHARS_MAX] for name in (*self._agents, *erased)}
         return any(
-            self._user_ids.intersection(version.users) and known.isdisjoint(version.threads)
+            not self.has_own_tenant(version)
             for version in await self._versions_of(memory)
+            if self._user_ids.intersection(version.users) and known.isdisjoint(version.threads)
         )
 
     async def _owns_folder(self, labels: Namespace, memory: Address) -> bool:
@@ -238,9 +306,11 @@ class Identity:
         has_their_id = not self._user_ids.isdisjoint(version.users)
         if self._user_ids and version.users and not has_their_id:
             return False
-        # A version's user outlasts its thread, but only the thread has the tenant.
+        if self.has_own_tenant(version):
+            return True
+        # Otherwise only its thread can show the tenant.
         may_have_namesake = bool(self._beside_user or self.tenants)
-        if has_their_id and (has_uuid(self._request.filter) or not may_have_namesake):
+        if has_their_id and (self._has_uuid or not may_have_namesake):
             return True
         return not self._own_threads.isdisjoint(version.threads)
 
@@ -277,7 +347,7 @@ def _tenants_in(values: PastValues) -> set[Pair]:
     return {(name, value) for name in TENANT_NAMES for value in values.get(name, ()) if value}
 
 
-def _are_several(tenants_of_threads: list[set[Pair]]) -> bool:
+def are_several(tenants_of_threads: Sequence[AbstractSet[Pair]]) -> bool:
     """Return whether a name has two values, or the threads have no value in common.
 
     The second is so for `tenant=acme` in a graph, and `tenant_id=globex` in a chat.

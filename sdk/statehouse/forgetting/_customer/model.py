@@ -91,7 +91,12 @@ def tenant_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
 
 def has_uuid(thread_filter: ThreadFilter) -> bool:
     """Return whether a filter identifies the customer by a UUID, which nobody else has."""
-    return any(map(_UUID.fullmatch, identifying_conditions(thread_filter).values()))
+    return any(map(is_uuid, identifying_conditions(thread_filter).values()))
+
+
+def is_uuid(customer_id: str) -> bool:
+    """Return whether an id is a UUID, with or without hyphens."""
+    return bool(_UUID.fullmatch(customer_id))
 
 
 def is_serial(customer_id: str) -> bool:
@@ -686,6 +691,7 @@ class Report:
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
+        lacks_tenant: See `Identity`.
         examined_at: The last commit before it was read.
         purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
             has no deadline. None if retention has never trimmed anything.
@@ -704,6 +710,7 @@ class Report:
     check: Check | None = None
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
+    lacks_tenant: bool = False
     examined_at: int = 0
     purge_deadline_days: int | None = None
     target: Target = field(default_factory=Target)

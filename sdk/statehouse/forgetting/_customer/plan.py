@@ -29,7 +29,7 @@ from statehouse.forgetting import _own_keys
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
-from statehouse.forgetting._customer.identity import Identity
+from statehouse.forgetting._customer.identity import Identity, are_several
 from statehouse.forgetting._customer.model import (
     OWN_KEYS_GROUP,
     THREADS_GROUP,
@@ -41,6 +41,7 @@ from statehouse.forgetting._customer.model import (
     ProgressCallback,
     Report,
     Request,
+    is_uuid,
     listed_agents,
     only_thread_in,
     other_conditions,
@@ -204,7 +205,7 @@ class Planner:
         if self._erased_threads is None:
             erasures = await self._find_erasures()
             self._erased_threads = listed_agents(erasure.item for erasure in erasures)
-        return await self._identity.is_of_unknown_tenant(memory, self._erased_threads)
+        return await self._identity.may_be_other_tenants(memory, self._erased_threads)
 
     async def _proposed_unless_shared(self, thread: Item) -> Item:
         """Propose a thread with the user's others. A shared one is held back on its own instead."""
@@ -251,7 +252,8 @@ class Planner:
         # So the writers are one customer if some id is common to all of them.
         ids_of_writers: list[set[str]] = []
         thread_names: set[str] = set()
-        for version in await memories.readable_versions(self._client, named.address):
+        versions = await memories.readable_versions(self._client, named.address)
+        for version in versions:
             if version.users:
                 ids_of_writers.append(set(version.users))
             else:
@@ -260,11 +262,18 @@ class Planner:
             with self._noting_denial():
                 if users := await self._threads.users_of(agent_id):
                     ids_of_writers.append({user.id for user in users})
-        if not ids_of_writers or set.intersection(*ids_of_writers):
+        if not ids_of_writers:
             return named
 
-        user_name = user_metadata()[0]  # Any name for users finds an id under all of them.
-        writers = [User(user_name, user_id) for user_id in sorted(set.union(*ids_of_writers))]
+        common_ids = set.intersection(*ids_of_writers)
+        tenants = [memories.tenants_of(version) for version in versions if version.tenants]
+        if not common_ids:
+            user_name = user_metadata()[0]  # Any name for users finds an id under all of them.
+            writers = [User(user_name, user_id) for user_id in sorted(set.union(*ids_of_writers))]
+        elif are_several(tenants) and not any(map(is_uuid, common_ids)):
+            writers = [User(*pair) for pair in sorted(frozenset().union(*tenants))]
+        else:
+            return named
         count = _key_count(await self._dry_run(named))
         why = (
             f"{describe_users(writers)} wrote in this namespace, so its {count:,} item(s) may be"
@@ -327,11 +336,11 @@ class Planner:
     async def _other_tenants(self, version: MemoryVersion) -> list[User]:
         """Return the other tenants in which the customer's id wrote a version, as `tenant=globex`.
 
-        A version records its user's id, but no tenant. So this reads the thread that wrote it, and
-        finds nothing once that thread has been erased or trimmed.
+        If the version does not record the metadata that the request names, this reads the thread
+        that wrote it, and finds nothing once that thread has been erased or trimmed.
         """
-        others = []
-        if self._threads.may_name_tenant:
+        others = self._identity.other_tenants(version)
+        if self._threads.may_name_tenant and not (others or self._identity.has_own_tenant(version)):
             for agent_id in await memories.agents_of_threads(self._client, version.threads):
                 with self._noting_denial():
                     others += await self._threads.other_tenants_of(agent_id)
@@ -350,6 +359,8 @@ class Planner:
         if not users:
             return True
         possible_ids = set(users.values())
+        if any(map(self._identity.has_own_tenant, self._identity.written)):
+            possible_ids.clear()  # Their threads are gone, and those with the id are a namesake's.
         for name in self._request.memories:
             labels = store_layout.parse_namespace(name)
             if self._request.customer_ids.isdisjoint(labels):
@@ -532,8 +543,7 @@ class Planner:
 
     async def _propose_customers_memories(self, named: list[Item]) -> None:
         """Propose the memories that have the customer's id in their name, or from their run."""
-        customer_ids = self._request.customer_ids
-        for own in await memories.named_after(self._client, customer_ids):
+        for own in await memories.named_after(self._client, self._request.customer_ids):
             _reject_parent_namespace(own, named)
             if any(item.state == "selected" and item.address == own for item in named):
                 continue  # All of it is erased, so there is nothing to propose.
@@ -544,7 +554,7 @@ class Planner:
             for address, versions in (await memories.memories_at(self._client, own)).items():
                 await self._propose_by_name(address, versions, group=group)
         written = []
-        for version in await memories.written_for_users(self._client, customer_ids):
+        for version in self._identity.written:
             if not await self._other_tenants(version):
                 written.append(memories.address_of(version))
         for address in dict.fromkeys(written):

@@ -309,6 +309,7 @@ class Procedure:
             job.metadata,
             lambda step: progress(f"{ERASING} {step}"),
             shown_at=job.shown_at,
+            lacks_tenant=plan.lacks_tenant,
         )
         try:
             while rest := await eraser.erase(items, examined_at=plan.examined_at):
@@ -421,7 +422,11 @@ class Procedure:
                 items.append(replace(item, state="failed", why=attempt.failures[item.address]))
             else:
                 items.append(item)
-        report = replace(report, items=tuple(items), waiting=job.waiting)
+        # The erased memories may have been all that showed the customer's tenant.
+        is_suspect = report.may_be_mistyped and job.report.may_be_mistyped
+        report = replace(
+            report, items=tuple(items), waiting=job.waiting, may_be_mistyped=is_suspect
+        )
         report = _add_check(_add_requests(report, attempt.requests), job.found)
         job.report = await add_gaps(self._client, report, progress)
 

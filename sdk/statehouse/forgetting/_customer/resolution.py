@@ -62,7 +62,7 @@ async def resolve(
     """
     # Whoever has written up to this commit is known to the plan, which is read after it.
     head = await client.head()
-    identity = await identify(client, request)
+    identity = await identify(client, request, just_erased)
     if not just_erased:  # Otherwise the request was accepted, and is owed its report.
         identity.reject_if_ambiguous()
     histories_max = _HISTORIES_MAX_OF_COPY if for_copy else None
@@ -73,15 +73,17 @@ async def resolve(
     if for_copy:
         why_several = await _why_several_customers(client, plan)
         items = [await _held_back_if_doubtful(client, request, item, why_several) for item in items]
-    return replace(plan, items=tuple(items), examined_at=head.commit_ts)
+    return replace(
+        plan, items=tuple(items), lacks_tenant=identity.lacks_tenant, examined_at=head.commit_ts
+    )
 
 
 async def _with_evidence(identity: Identity, item: Item, erased: Collection[str]) -> Item:
     """Return an item, with what its name and its writers show if it is a proposed memory."""
     if not item.is_memory_proposal or item.other_writers:
         return item
-    if await identity.is_of_unknown_tenant(item.address, erased):
-        return replace(item, why=f"{item.why}, but the tenant of its writer is unknown")
+    if await identity.may_be_other_tenants(item.address, erased):
+        return replace(item, why=f"{item.why}, but its writer may be in another tenant")
     if await identity.has_only_their_number(item.address):
         return replace(item, why=f"{item.why}, but that number may mean something else")
     return replace(item, is_own=await identity.owns(item.address))

@@ -124,7 +124,8 @@ class StoreStep(Body):
 
     It `is_job` if it runs without any checkpointer. Once the thread is erased, a job, or a task
     that `has_returned`, cannot put items into a namespace of which one label is the `thread_id`, or
-    the user's id in `run_metadata`. A running task can put none at all.
+    the user's id in `run_metadata`. A running task can put none at all. Each item records that id
+    and the user's tenant, for `forget`.
     """
 
     thread_id: Name
@@ -259,13 +260,17 @@ def _object(text: str | None, name: str) -> dict[str, Any] | None:
 
 def _remote_step(step: StoreStep | None) -> "RemoteStep":
     from statehouse.integrations.langgraph._remote.store import RemoteStep
-    from statehouse.integrations.langgraph._runtime.recorded_reads import StepName, users_in
+    from statehouse.integrations.langgraph._runtime.recorded_reads import (
+        StepName,
+        tenants_in,
+        users_in,
+    )
 
     if step is None:
         return RemoteStep()
     name, task = StepName(step.thread_id, step.node, step.step), _remote_task(step)
-    users = users_in({"metadata": step.run_metadata})
-    return RemoteStep(name, task, step.is_job and task is None, users)
+    config, is_job = {"metadata": step.run_metadata}, step.is_job and task is None
+    return RemoteStep(name, task, is_job, users_in(config), tenants_in(config, {}))
 
 
 def _remote_task(step: StoreStep) -> "RemoteTask | None":

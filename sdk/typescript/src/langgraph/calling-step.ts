@@ -30,22 +30,20 @@ export class CallingStep {
     }
   }
 
-  /** Describe it for a call of the store. */
-  describe(): Schemas["StoreStep"] | undefined {
+  /** Describe it for a call of the store. A write needs to know whose memories these are. */
+  describe(isWrite: boolean): Schemas["StoreStep"] | undefined {
     const { configurable, metadata } = this.#config;
     const thread_id = String(configurable?.thread_id ?? "").toWellFormed();
     if (!thread_id) return undefined;
     const { langgraph_node: node, langgraph_step: step } = metadata ?? {};
     const task = this.#recorder?.[0].describe(this.#recorder[1]) ?? null;
     const is_job = !hasSaver(this.#config);
-    // Outside a running task, the gateway needs the user to tell whose memories these are.
-    const needsUser = is_job || task?.has_returned;
     return {
       thread_id,
       node: typeof node === "string" ? node.toWellFormed() : null,
       step: Number.isSafeInteger(step) ? (step as number) : null,
       task,
-      ...(needsUser && { is_job, run_metadata: labelsOf(this.#config).run_metadata }),
+      ...(isWrite && { is_job, run_metadata: labelsOf(this.#config).run_metadata }),
     };
   }
 

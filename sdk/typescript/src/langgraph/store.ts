@@ -150,7 +150,7 @@ export class StatehouseStore extends BaseStore {
     const index = this.#index;
     const request = {
       operations,
-      step: step.describe() ?? null,
+      step: step.describe(operations.some(({ op }) => op === "put")) ?? null,
       index: index?.settings ?? null,
       erase_on_delete: this.#eraseOnDelete,
     };

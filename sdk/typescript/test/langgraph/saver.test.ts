@@ -490,6 +490,27 @@ describe("a thread", () => {
     expect([status, await textsOf(saver), await textsOf(saver, copy)]).toEqual([0, [], []]);
   });
 
+  test("records the user and the tenant with a memory", async () => {
+    const saver = newSaver();
+    const graph = new StateGraph(MessagesAnnotation)
+      .addNode("remember", async (_, { store }) => {
+        await store?.put(["notes"], "home", { city: "Oslo" });
+        return {};
+      })
+      .addEdge(START, "remember")
+      .compile({ checkpointer: saver, store: new StatehouseStore(saver.client) });
+    const configurable = { thread_id: "t", tenantId: 3 };
+    await graph.invoke({ messages: ["a"] }, { ...config, configurable });
+
+    const recorded = await inPython(
+      saver,
+      `
+    (version,) = db.tooling.find_memories(agent_id="store/notes")
+    result = [version.users, version.tenants]`,
+    );
+    expect(recorded).toEqual([["u217"], ["tenantId=3"]]);
+  });
+
   test.each([false, true])("leaves history unless eraseOnDelete is set (%s)", async (erases) => {
     const saver = newSaver({ eraseOnDelete: erases });
     await chat(saver).invoke({ messages: ["my secret"] }, config);

@@ -45,4 +45,4 @@ async def find_memories(
 
 
 def _version_bytes(row: MemoryVersion) -> int:
-    return len("".join([row.agent_id, row.key, *row.threads, *row.users]).encode())
+    return len("".join([row.agent_id, row.key, *row.threads, *row.users, *row.tenants]).encode())

@@ -55,12 +55,14 @@ class RemoteStep(NamedTuple):
         task: Its task, if its saver records provenance.
         is_job: Whether it has no saver at all, and only its config names the thread.
         users: The ids of the users that its config names.
+        tenants: Their tenants, each as NAME=VALUE.
     """
 
     name: StepName = StepName()
     task: RemoteTask | None = None
     is_job: bool = False
     users: Sequence[str] = ()
+    tenants: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,19 +147,18 @@ async def _calling_step(
 ) -> CallingStep:
     name, remote, location = step.name, step.task, location_of(client)
     labels = own_labels(name.thread_id, step.users)
+    calling_step = partial(CallingStep, name, location, users=step.users, tenants=step.tenants)
     if step.is_job and has_puts:
         # The caller cannot tell whether a job has ended, so this may be a worker that it started.
         _, fence = await latest_checkpoint(client, thread_agent(name.thread_id))
-        return CallingStep(name, location, fences=[fence] if fence else [], fenced_labels=labels)
+        return calling_step(fences=[fence] if fence else [], fenced_labels=labels)
     # Versions and commit numbers mean nothing in another cluster.
     if remote is None or remote.saver.cluster_id != location.cluster_id:
-        return CallingStep(name, location)
+        return calling_step()
     inputs.location = remote.saver
     for namespace, agent_id, record, rank in remote.reads:
         inputs.add(remote.task, namespace, [(agent_id, record, rank)])
-    return CallingStep(
-        name,
-        location,
+    return calling_step(
         [Recorder(inputs, remote.task)],
         fences=remote.fences,
         fenced_labels=labels if remote.task.has_returned else None,

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from statehouse import (
@@ -22,6 +22,7 @@ from statehouse._toolkit.calls import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED
+from statehouse.conversations.users import TENANT_NAMES
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.fence import Fence, fence_at_last_value
 from statehouse.integrations.langgraph._format.layout import BACKGROUND_TASKS, NEWEST, GraphKeys
@@ -29,11 +30,13 @@ from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._runtime import context, memory_managers, runs
 from statehouse.integrations.langgraph._runtime.context import GraphTask, settings_of
-from statehouse.integrations.langgraph._runtime.fences import run_of
+from statehouse.integrations.langgraph._runtime.fences import FencedRun, RunUsers, run_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs, Task
 from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
 
 _logger = logging.getLogger("statehouse")
+
+_TENANT_NAMES: Final = frozenset(TENANT_NAMES)
 
 
 class StepName(NamedTuple):
@@ -64,6 +67,7 @@ class CallingStep:
         has_other_saver: Whether its thread is stored where reads cannot be recorded.
         checkpoint_id: Outside a task: the checkpoint of the named thread that the run follows.
         users: The ids of the users that its run names, in its config, its state or its context.
+        tenants: The tenants of those users, each as NAME=VALUE.
         fences: Those of the threads that it works for.
         fenced_labels: If not None, `fences` apply only to namespaces with one of these labels.
     """
@@ -76,6 +80,7 @@ class CallingStep:
     has_other_saver: bool = False
     checkpoint_id: str = ""
     users: Sequence[str] = ()
+    tenants: Sequence[str] = ()
     fences: Sequence[Fence] = ()
     fenced_labels: frozenset[str] | None = None
 
@@ -202,10 +207,14 @@ class Tracker:
             state_user = _user_in_state(waiting[0], tasks)
             if state_user is not None and state_user not in users:
                 users.append(state_user)
-            if not users and (fenced_run := run_of(waiting[0])):
-                users = _as_attributes(fenced_run.users.of_context or fenced_run.users.visitors)
-            name, fences = _name_in(waiting[0].config), _fences_of(waiting)
-            step = CallingStep(name, location, recorders, run, self, users=users, fences=fences)
+            fenced_runs = list(map(run_of, waiting))
+            settled = fenced_runs[0].users if fenced_runs[0] else RunUsers()
+            users = users or _as_attributes(settled.of_context or settled.visitors)
+            name, fences = _name_in(waiting[0].config), _fences_of(fenced_runs)
+            tenants = tenants_in(config, settled.tenants)
+            step = CallingStep(
+                name, location, recorders, run, self, users=users, tenants=tenants, fences=fences
+            )
             if any(task.is_running for task in waiting):
                 return step
             return replace(step, fenced_labels=own_labels(name.thread_id, users))
@@ -213,9 +222,14 @@ class Tracker:
         step = CallingStep(_name_in(config), location, (), run, self, has_saver, users=users)
         if run is not None and not has_saver and step.name.thread_id is not None:
             step = await _with_named_thread(client, step, run)
-        if users or step.checkpoint_id:  # A stored thread has its own user, and the write links it.
+        in_context = _as_attributes(ids_in_context(config, user_metadata()))
+        if not step.checkpoint_id:  # A stored thread has its own user, and the write links it.
+            users = users or in_context
+        if not users:
             return step
-        return replace(step, users=_as_attributes(ids_in_context(config, user_metadata())))
+        is_clerk = not set(users).issuperset(in_context)
+        of_context = {} if is_clerk else ids_in_context(config, TENANT_NAMES)
+        return replace(step, users=users, tenants=tenants_in(config, of_context))
 
 
 def own_labels(thread_id: object, users: Iterable[str]) -> frozenset[str]:
@@ -253,9 +267,9 @@ async def latest_checkpoint(client: AsyncStatehouse, thread: str) -> tuple[str, 
     return "", None
 
 
-def _fences_of(tasks: Sequence[GraphTask]) -> list[Fence]:
+def _fences_of(waiting: Iterable[FencedRun | None]) -> list[Fence]:
     """Return the fences of the runs that wait for a step, of which the first is its own."""
-    fenced_runs = [run for run in map(run_of, tasks) if run is not None]
+    fenced_runs = list(filter(None, waiting))
     fences = [run.fence for run in fenced_runs]
     if fenced_runs:
         fences += [fence for fence in fenced_runs[0].callers if fence not in fences]
@@ -271,8 +285,20 @@ def users_in(config: runs.Config) -> list[str]:
     """Return the ids of the users that a config names, as attributes have them."""
     metadata, settings = config.get("metadata") or {}, settings_of(config)
     given = (metadata.get(name, settings.get(name)) for name in user_metadata())
-    ids = (str(value) if isinstance(value, UUID) else as_label(value) for value in given)
-    return [attribute_value(text) for text in ids if text]
+    return [attribute_value(text) for text in map(_id_text, given) if text]
+
+
+def tenants_in(config: runs.Config, of_context: Mapping[str, str]) -> list[str]:
+    """Return a run's tenants as NAME=VALUE. As for its thread, those in its config come first."""
+    given = {**settings_of(config), **(config.get("metadata") or {})}
+    if not of_context and _TENANT_NAMES.isdisjoint(given):
+        return []
+    ids = {name: _id_text(given.get(name)) or of_context.get(name) for name in TENANT_NAMES}
+    return [f"{name}={attribute_value(text)}" for name, text in ids.items() if text]
+
+
+def _id_text(value: object) -> str | None:
+    return str(value) if isinstance(value, UUID) else as_label(value)
 
 
 def ids_in_context(config: runs.Config, names: Iterable[str]) -> dict[str, str]:

@@ -36,6 +36,7 @@ from statehouse.limits import ATTACHMENT_BYTES_MAX
 from statehouse.memories.store_layout import (
     BACKFILL_REASON,
     STORE_ACTOR,
+    TENANTS,
     USERS,
     VECTOR_FIELDS,
     item_address,
@@ -179,7 +180,7 @@ class Writer:
                 self.step.link(tx)
                 fences.add_to(tx)
                 for change in changes:
-                    _buffer(tx, change, self.step.users)
+                    _buffer(tx, change, self.step)
                 commit_ts = await tx.commit()
         except (AlreadyCommittedError, IdempotencyKeyError) as error:
             # A repeat finds other items than the first attempt, so its records can differ.
@@ -230,16 +231,18 @@ async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, byte
     return written
 
 
-def _buffer(tx: AsyncTransaction, change: Change, users: Sequence[str]) -> None:
+def _buffer(tx: AsyncTransaction, change: Change, step: CallingStep) -> None:
     op, old, value, details, embedding = change
     if value is None:
         tx.delete(*change.address)
         return
     if old.row.exists:
         details = {"created_at": old.created_at.isoformat()} | details
-    if users:
+    if step.users:
         # The thread may leave the disk first. Unlike a commit's metadata, this is erasable.
-        details = details | {USERS: users}
+        details = details | {USERS: step.users}
+        if step.tenants:
+            details[TENANTS] = step.tenants
     stored = stored_form(op.namespace, op.key, value, details, embedding)
     tx.put(*change.address, stored, ttl=server_ttl(op.ttl))
 
