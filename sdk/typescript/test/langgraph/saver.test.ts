@@ -20,7 +20,7 @@ import {
 import { emptyCheckpoint, type SerializerProtocol } from "@langchain/langgraph-checkpoint";
 import { afterAll, beforeAll, describe, expect, test, vi } from "vitest";
 import { type ClientOptions, ThreadDeletedError } from "../../src/index.js";
-import { type SaverOptions, StatehouseSaver } from "../../src/langgraph/index.js";
+import { type SaverOptions, StatehouseSaver, StatehouseStore } from "../../src/langgraph/index.js";
 import {
   connect,
   gateway,
