@@ -461,6 +461,27 @@ def test_the_default_memory_files_of_an_earlier_release_are_counted(client, file
     assert export_customer(client, file, **ada).gaps == {}
 
 
+def test_an_earlier_releases_files_are_counted_in_any_agent(client, file):
+    """Up to 0.16.0, the tool gave its agent only the attributes in `metadata=`."""
+    ada, key = {"metadata": {"user_id": "ada"}}, f"/memories/{uuid4().hex}"
+    value = {"path": "/memories/a.md", "text": "text"}
+    client.put("before-the-index", key, value)
+    assert exported(client, file, **ada).gaps == {"no-user": ("before-the-index",)}
+    file.unlink()
+
+    for agent_id in ("bobs", "deleted", "erased", "plan"):
+        client.put(agent_id, key, value)
+    client.put("large", key, value | {"text": "x" * 2**21})
+    client.put("own-key", "/memories/a.md", value)
+    client.put("own-value", key, {"text": "text"})
+    client.set_attributes("bobs", {"user_id": "bob"})
+    client.set_attributes("plan", {"plan": "pro"})
+    client.delete("deleted", key)
+    client.erase("erased", everything=True, timeout=0)
+    counted = ("before-the-index", "deleted", "large", "plan")
+    assert exported(client, file, **ada).gaps == {"no-user": counted}
+
+
 def test_memory_files_without_a_user_are_counted(client, file):
     for agent_id, metadata in (("anyones", None), ("bobs", {"user_id": "bob"})):
         tool = StatehouseMemoryTool(client, agent_id, metadata=metadata)

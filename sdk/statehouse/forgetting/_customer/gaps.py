@@ -25,11 +25,7 @@ from statehouse.forgetting._customer.model import (
     listed_agents,
     user_conditions,
 )
-from statehouse.integrations._base.memory_files import (
-    DEFAULT_MEMORY_AGENT,
-    MEMORY_FILES,
-    MEMORY_FILES_LAYOUT,
-)
+from statehouse.integrations._base.memory_files import MEMORY_FILES_LAYOUT
 from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
 
 
@@ -55,10 +51,6 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
         if (is_thread or MEMORY_FILES_LAYOUT in layouts) and agent.agent_id not in listed:
             threads.append(agent.agent_id)
             has_files |= not is_thread
-    is_known = DEFAULT_MEMORY_AGENT in listed or DEFAULT_MEMORY_AGENT in threads
-    if not is_known and await _has_old_files_without_user(client, names):
-        threads.append(DEFAULT_MEMORY_AGENT)
-        has_files = True
     subject = "thread(s) or set(s) of memory files" if has_files else "thread(s)"
     assign = client.tooling.target.command("threads", options=["--assign-users", "FIELD"])
     return Gap(
@@ -71,19 +63,6 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
             + (" Give the memory tool the user in its metadata=." if has_files else "")
         ),
     )
-
-
-async def _has_old_files_without_user(client: AsyncStatehouse, user_names: list[str]) -> bool:
-    """Return whether the memory tool's default agent has files, and never had a user.
-
-    Up to 0.16.0, such an agent got no `LAYOUT`. To find others would take a read of every agent.
-    """
-    if not await memories.readable_versions(
-        client, Address(DEFAULT_MEMORY_AGENT, prefix=MEMORY_FILES)
-    ):
-        return False
-    agents = await client.tooling.attribute_history(agent_id=DEFAULT_MEMORY_AGENT, names=user_names)
-    return not any(agent.values.get(name) for agent in agents for name in user_names)
 
 
 async def add_memories_without_user(client: AsyncStatehouse, plan: Report) -> Report:
