@@ -17,6 +17,7 @@ from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._client.session.session import Session
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.wire import commits
+from statehouse._shared.resume_lease import EXCLUDED_BY
 from statehouse.models.events import LeaseChange
 from statehouse.models.leases import HeldLease
 
@@ -86,6 +87,9 @@ async def acquire(
             if time.monotonic() >= give_up_at_s:
                 raise
             await _wait_for_end(session, lease, give_up_at_s)
+            if lease.name in EXCLUDED_BY:
+                rival = HeldLease(lease.namespace, lease.agent_id, EXCLUDED_BY[lease.name], "", 0)
+                await _wait_for_end(session, rival, give_up_at_s)
         except BaseException:
             # The commit may still succeed, leaving a lease that is never released.
             if is_alone and (tx.commit_ts or tx._is_in_doubt()):

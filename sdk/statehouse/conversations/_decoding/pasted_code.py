@@ -10,9 +10,10 @@ import json
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
+from statehouse._shared.resume_lease import RESUME_LEASE
 from statehouse.conversations.model import ResumePoint
 
-CHANGED: Final = '"the thread has changed since this code was made"'
+_CHANGED: Final = '"the thread has changed since this code was made"'
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,23 +31,27 @@ class Guard:
     end: str = ""
 
     @classmethod
-    def of_lease(cls, commit_ts: int) -> Self:
-        """Return the block that holds a lease, and raises if its agent changed after a commit."""
+    def of_lease(cls, commit_ts: int, client: str = "client", *, is_async: bool = True) -> Self:
+        """Return the block that holds a lease, and raises if its agent changed after a commit.
+
+        `client` is the expression for a client.
+        """
+        start, wait = ("async with", "await ") if is_async else ("with", "")
         check = (
-            ', "resume", timeout=0) as lease:\n'
-            f"    if await client.diff(lease.agent_id, {commit_ts}):\n"
-            f"        raise RuntimeError({CHANGED})\n"
+            f', "{RESUME_LEASE}", timeout=0) as lease:\n'
+            f"    if {wait}{client}.diff(lease.agent_id, {commit_ts}):\n"
+            f"        raise RuntimeError({_CHANGED})\n"
         )
-        return cls(("async with client.lease(", check))
+        return cls((f"{start} {client}.lease(", check))
 
     @classmethod
     def of_typescript(cls, commit_ts: int, client: str = "client") -> Self:
-        """Return the same in TypeScript, given the expression for a client."""
+        """Return the same in TypeScript."""
         diff = f"await lease.client.diff(lease.agentId, {{ a: {commit_ts} }})"
         check = (
-            ', "resume", async (lease) => {\n'
+            f', "{RESUME_LEASE}", async (lease) => {{\n'
             f"  if (({diff}).keys.length > 0)\n"
-            f"    throw new Error({CHANGED});\n"
+            f"    throw new Error({_CHANGED});\n"
         )
         return cls((f"await {client}.lease(", check), "  ", "\n});")
 

@@ -9,7 +9,7 @@ from langgraph.types import Command, interrupt
 from statehouse.conversations._threads import overview
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import LeaseHeldError, conversations
+from statehouse import LeaseHeldError, Statehouse, conversations
 
 CONFIG = {"configurable": {"thread_id": "t"}}
 
@@ -189,6 +189,46 @@ def test_the_code_is_refused_while_the_application_runs_a_turn(statehouse):
     with graph.checkpointer.claim("t"), pytest.raises(LeaseHeldError):
         run(code, graph, answer=True)
     assert shop.paid == []
+
+
+def test_the_application_waits_while_the_code_pays(statehouse):
+    def refund(state):
+        interrupt("Refund 80 euros?")
+        with (
+            pytest.raises(LeaseHeldError, match="resume"),
+            graph.checkpointer.claim("t", timeout=0),
+        ):
+            pass
+        turns.append(pool.submit(next_turn))
+        return {"messages": [("ai", "Paid.")]}
+
+    def next_turn():
+        with graph.checkpointer.claim("t", timeout=60):
+            return graph.get_state(CONFIG).values["messages"][-1].text
+
+    graph, turns = compiled(statehouse, refund), []
+    say(graph)
+    with ThreadPoolExecutor() as pool:
+        run(inbox_code(statehouse), graph, answer=True)
+    assert [turn.result() for turn in turns] == ["Paid."]
+
+
+@pytest.mark.parametrize("code_of", [inbox_code, lambda client: fork_code(client, -1)])
+def test_a_node_can_write_to_its_own_thread_with_any_client(statehouse, url, code_of):
+    paid = []
+
+    def refund(state, config):
+        interrupt("Refund 80 euros?")
+        thread_id = config["configurable"]["thread_id"]
+        with Statehouse(url, namespace=statehouse.namespace) as other:
+            for name, client in {"own": statehouse, "other": other}.items():
+                client.effect(thread_id, "run", name, lambda: paid.append(40))
+                client.put(thread_id, "title", "Refunded")
+
+    graph = compiled(statehouse, refund)
+    say(graph)
+    run(code_of(statehouse), graph, answer=True)
+    assert paid == [40, 40]
 
 
 def stop(client):

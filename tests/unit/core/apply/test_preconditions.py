@@ -1,6 +1,7 @@
 """A transaction commits only if what it expects still holds, and its system records are valid."""
 
 import pytest
+from statehouse._shared.resume_lease import RESUME_LEASE
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.apply.preconditions import ERASURES_KEY
 from statehouse_server.core.errors import Reason
@@ -135,6 +136,18 @@ def test_only_holding_the_current_claim_allows_a_write(log):
     for operation in (delete("k"), system_operation(Removal()), write("inbox")):
         assert log.rejection(operation) == Reason.STALE_OWNER
     assert log.rejection(claim()) == Reason.LEASE_HELD
+
+
+@pytest.mark.parametrize(("first", "second"), [("", RESUME_LEASE), (RESUME_LEASE, "")])
+def test_a_claim_and_the_lease_of_pasted_code_exclude_only_each_other(log, first, second):
+    def acquire(name, agent="a"):
+        return system_operation(Lease(name, "holder", limits.LEASE_TTL_US_MAX), agent=agent)
+
+    log.commit(acquire(first))
+    assert log.rejection(acquire(second)) == Reason.LEASE_HELD
+    log.commit(acquire("resume"), acquire(second, agent="other"))
+    log.commit(system_operation(Lease(first, "", 0), agent="a"))
+    log.commit(acquire(second))
 
 
 @pytest.mark.parametrize(

@@ -105,7 +105,7 @@ def test_interrupts_are_pending_until_the_task_runs_again(recorded):
     assert interrupt.value == {"approve": {"amount": 80}}
     assert conversations.read(recorded, "refund-list", failed.commit_ts).interrupts == ()
     assert paid.tools == ("refund",)
-    assert "claimed}).invoke(Command(resume=answer), " in paused.resume.code("x")
+    assert " graph.invoke(Command(resume=answer), " in paused.resume.code("x")
     options = f'"thread_id": "x", "checkpoint_id": "{paid.resume.checkpoint_id}"'
     assert paid.resume.code("x").endswith(f'.invoke(None, {{"configurable": {{{options}}}}})')
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any, Final
 from uuid import UUID
 
-from statehouse.conversations._decoding.pasted_code import CHANGED, Guard
+from statehouse.conversations._decoding.pasted_code import Guard
 from statehouse.conversations._formats.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.model import Interrupt, Status, Thread
@@ -28,25 +28,17 @@ _QUESTION_LENGTH_MAX: Final = 80
 _INTERRUPT_ID: Final = re.compile(r"[0-9a-f]{32}")
 """LangGraph takes a dict with any other key for the answer itself, which might count as a yes."""
 _MAY_BE_BREAKPOINT: Final = '"the graph may stop here for an approval"'
-_CLAIMED_GRAPH: Final = 'graph.copy({"checkpointer": claimed})'
+_CLIENT: Final = "graph.checkpointer.client"
 
 
 def graph_guard(commit_ts: int, *, is_typescript: bool) -> Guard:
-    """Return the guard that uses the graph's saver.
-
-    In Python it is a claim, and so also keeps out an application that runs its turns under one.
-    """
-    if is_typescript:
-        guard = Guard.of_typescript(commit_ts, "graph.checkpointer.client")
-        before, after = guard.check_parts
-        comment = "// @ts-ignore: the checkpointer is a StatehouseSaver.\n"
-        return replace(guard, check_parts=(comment + before, after))
-    check = (
-        ", timeout=0) as claimed:\n"
-        f"    if claimed.client.diff(claimed_id, {commit_ts}):\n"
-        f"        raise RuntimeError({CHANGED})\n"
-    )
-    return Guard(("with graph.checkpointer.claim(claimed_id := ", check))
+    """Return the guard that uses the client of the graph's saver."""
+    if not is_typescript:
+        return Guard.of_lease(commit_ts, _CLIENT, is_async=False)
+    guard = Guard.of_typescript(commit_ts, _CLIENT)
+    before, after = guard.check_parts
+    comment = "// @ts-ignore: the checkpointer is a StatehouseSaver.\n"
+    return replace(guard, check_parts=(comment + before, after))
 
 
 def code_of_fork(
@@ -82,7 +74,7 @@ def code_of_fork(
     argument = "Command(resume=answer)" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
-    call = f'{_CLAIMED_GRAPH}.invoke({argument}, {{"configurable": {{"thread_id": '
+    call = f'graph.invoke({argument}, {{"configurable": {{"thread_id": '
     return check + _imports_for(values) + call, fields + end
 
 
@@ -119,7 +111,7 @@ def code_of_resume(
     else:
         argument = f"Command(resume={answer})" if questions else "None"
         code += f"{_imports_for(values)}config = {literal(config)}\n"
-        code += f"{_CLAIMED_GRAPH}.invoke({argument}, config)  # or await ainvoke"
+        code += f"graph.invoke({argument}, config)  # or await graph.ainvoke"
     marker = "//" if is_typescript else "#"
     block = graph_guard(commit_ts, is_typescript=is_typescript).around(thread.agent_id, code)
     return "".join(f"{marker} {comment}\n" for comment in comments) + block
