@@ -231,6 +231,19 @@ def test_a_node_can_write_to_its_own_thread_with_any_client(statehouse, url, cod
     assert paid == [40, 40]
 
 
+def test_a_forks_answer_goes_only_to_the_question_of_its_step(statehouse):
+    shop, answers = Shop(), []
+    check = compiled(None, lambda _: answers.append(interrupt("Is the address right?")))
+    builder = StateGraph(MessagesState).add_node("ask", shop.ask).add_node("check", check)
+    builder.add_edge(START, "ask").add_edge(START, "check")
+    graph = builder.compile(StatehouseSaver(statehouse))
+    say(graph, durability="sync")
+    (outer,) = [step for step in conversations.read(statehouse, "t").steps if step.name == "check"]
+    for number, step in enumerate([outer, outer.subgraphs[0].steps[-1]]):
+        run(conversations.fork(statehouse, "t", step, f"trial{number}").code, graph, answer="yes")
+    assert (answers, shop.paid) == (["yes", "yes"], [])
+
+
 def stop(client):
     (thread,) = conversations.find_threads(client)
     return overview.stop_of(client, thread, client.head().commit_ts)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import pickle
+import re
 import sys
 from random import Random
 from uuid import uuid4
@@ -105,7 +106,7 @@ def test_interrupts_are_pending_until_the_task_runs_again(recorded):
     assert interrupt.value == {"approve": {"amount": 80}}
     assert conversations.read(recorded, "refund-list", failed.commit_ts).interrupts == ()
     assert paid.tools == ("refund",)
-    assert " graph.invoke(Command(resume=answer), " in paused.resume.code("x")
+    assert re.search(r" graph.invoke\(Command\(resume=.*answer}?\), ", paused.resume.code("x"))
     options = f'"thread_id": "x", "checkpoint_id": "{paid.resume.checkpoint_id}"'
     assert paid.resume.code("x").endswith(f'.invoke(None, {{"configurable": {{{options}}}}})')
 

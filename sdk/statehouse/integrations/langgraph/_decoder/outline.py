@@ -27,6 +27,7 @@ from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations.model import (
     INPUT,
     Conversation,
+    Interrupt,
     Message,
     Placeholder,
     ResumePoint,
@@ -309,6 +310,7 @@ class _AbridgedStepBuilder(StepBuilder):
         status: Status = "completed",
         *,
         reruns: bool = False,
+        questions: Sequence[Interrupt] = (),
     ) -> ResumePoint:
         return ResumePoint(commit_ts, checkpoint.id)
 

@@ -45,6 +45,7 @@ def code_of_fork(
     metadata: Mapping[str, Any],
     *,
     status: Status,
+    questions: Sequence[Interrupt],
     has_work: bool,
     checkpoint_id: str | None,
     is_typescript: bool,
@@ -58,12 +59,15 @@ def code_of_fork(
     fields = f", {literal[1:-1]}" if values else ""
     is_interrupted = status == "interrupted"
     may_be_breakpoint = has_work and not is_interrupted and status != "failed"
-    check = ""
+    answer, check = "answer", ""
     if may_be_breakpoint:
         check = _breakpoint_check(has_stopped=status == "pending", is_typescript=is_typescript)
+    if questions:  # An answer without an id would go to whichever parallel task asks first.
+        answer, comments = _answers(questions, is_typescript=is_typescript)
+        check += "".join(f"{'//' if is_typescript else '#'} {line}\n" for line in comments)
     if is_typescript:
         argument = "null" if has_work else "newInput"
-        argument = "new Command({ resume: answer })" if is_interrupted else argument
+        argument = f"new Command({{ resume: {answer} }})" if is_interrupted else argument
         fields += f", checkpoint_id: {quoted_id}" if checkpoint_id else ""
         end = f" }}, metadata: {literal} }});" if values else " } });"
         return (
@@ -71,7 +75,7 @@ def code_of_fork(
             fields + end,
         )
     argument = "None" if has_work else "new_input"
-    argument = "Command(resume=answer)" if is_interrupted else argument
+    argument = f"Command(resume={answer})" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
     call = f'graph.invoke({argument}, {{"configurable": {{"thread_id": '

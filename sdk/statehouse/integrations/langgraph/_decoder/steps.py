@@ -426,10 +426,12 @@ class StepBuilder:
         if answers and task.ended_at is None:
             # Other savers keep a task's last question, but not always the answer to that one.
             updates, answers = {IMPORTED_ANSWERS: list(answers)} | updates, ()
+        questions = [item for value in task.values(INTERRUPT) for item in interrupts_in(value)]
         if status == "completed" and child is not None:
             resume = self._resume_point(child.commit_ts, child, reruns=True)
         else:
-            resume = self._resume_point(max(task.commit_ts, parent.commit_ts), parent, status)
+            commit_ts = max(task.commit_ts, parent.commit_ts)
+            resume = self._resume_point(commit_ts, parent, status, questions=questions)
         node = _name_of(task, transition)
         is_summary = node.startswith("SummarizationMiddleware") and task.values(self._channel)
         return Step(
@@ -440,9 +442,7 @@ class StepBuilder:
             ended_at=_ended_at(task, child),
             updates=updates,
             error="".join(map(error_text, task.values(ERROR))),
-            interrupts=tuple(
-                item for value in task.values(INTERRUPT) for item in interrupts_in(value)
-            ),
+            interrupts=tuple(questions),
             answers=answers,
             has_input=_is_input(task, transition),
             path=self._path,
@@ -590,6 +590,7 @@ class StepBuilder:
         status: Status = "completed",
         *,
         reruns: bool = False,
+        questions: Sequence[Interrupt] = (),
     ) -> ResumePoint:
         """Return how to continue from a checkpoint.
 
@@ -604,6 +605,7 @@ class StepBuilder:
         code = code_of_fork(
             checkpoint.metadata | checkpoint.uuid_users,
             status=status,
+            questions=questions,
             has_work=bool(has_work or status == "failed"),
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
             is_typescript=checkpoint.is_typescript,
