@@ -184,7 +184,7 @@ def test_the_output_says_how_to_answer_and_when_to_stop(app, ctl, monkeypatch):
     app.turn("ada", read=["faq/limit"], say="It is 1000 dollars.", write=notes)
     out = ctl("trace", "ada", *TEXT).out
     assert len(re.findall(r"^  [0-9a-f]{8}  ", out, re.MULTILINE)) == 25
-    for part in ("The claim: It is 1000 dollars.", "--verdict ID=no", "no 20 times", "--dry-run"):
+    for part in ("The statement: It is 1000 dollars.", "--verdict ID=no", "no 20 times", "--dry-run"):
         assert part in out
 
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n" * 20 + "q\n"))
@@ -196,7 +196,7 @@ def test_the_output_has_the_claims_subject_and_the_step_after_the_last_question(
     app.put("faq/limit", "The limit is 1000 dollars.")
     app.turn("ada", "What is my limit?", read=["faq/limit"], say="It is 1000 dollars.")
     out = ctl("trace", "ada", *TEXT).out
-    assert "The claim: It is 1000 dollars.\n  in reply to: What is my limit?\n" in out
+    assert "The statement: It is 1000 dollars.\n  in reply to: What is my limit?\n" in out
     source = id_before("(has the words)  (may be the source)", out)
     out = ctl("trace", "ada", *TEXT, f"--verdict={source}=yes").out
     assert "questions:" not in out

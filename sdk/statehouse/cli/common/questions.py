@@ -34,7 +34,7 @@ _NOES_BEFORE_FOLLOWING: Final = 5
 
 def claim_lines(trace: Trace) -> Iterator[str]:
     """Yield the claim and what it answers, as "That costs nothing" alone names no subject."""
-    yield one_line(f"The claim: {trace.claim}")
+    yield one_line(f"The statement: {trace.claim}")
     if trace.claim_replies_to:
         yield f"  in reply to: {one_line(' '.join(trace.claim_replies_to.split()))}"
 
@@ -250,7 +250,7 @@ def _ask_about(question: Question) -> str:
     output.note("\n".join(["", *question_lines(question)]))
     subject = "the rest" if question.is_confirmed else "it"
     key: str = click.prompt(
-        f"Does {subject} state the claim, or rely on it? [y]es, [n]o, [s]kip, [u]ndo, [q]uit",
+        f"Does {subject} repeat the statement, or rely on it? [y]es, [n]o, [s]kip, [u]ndo, [q]uit",
         type=click.Choice(list("ynsuq"), case_sensitive=False),
         show_choices=False,
         err=True,
