@@ -184,7 +184,12 @@ def test_the_output_says_how_to_answer_and_when_to_stop(app, ctl, monkeypatch):
     app.turn("ada", read=["faq/limit"], say="It is 1000 dollars.", write=notes)
     out = ctl("trace", "ada", *TEXT).out
     assert len(re.findall(r"^  [0-9a-f]{8}  ", out, re.MULTILINE)) == 25
-    for part in ("The statement: It is 1000 dollars.", "--verdict ID=no", "no 20 times", "--dry-run"):
+    for part in (
+        "The statement: It is 1000 dollars.",
+        "--verdict ID=no",
+        "no 20 times",
+        "--dry-run",
+    ):
         assert part in out
 
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n" * 20 + "q\n"))
