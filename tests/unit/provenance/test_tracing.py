@@ -13,6 +13,7 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
+from statehouse._toolkit import calls as toolkit_calls
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
 from statehouse.integrations.langgraph import _demo as demo
@@ -101,18 +102,22 @@ def test_only_writes_with_the_text_are_followed(poisoned, server):
 def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned, monkeypatch):
     poisoned.turn("other", write={"notes/other": "Owns a fan."})
     calls = []
-    for name in ("impact", "replay"):
-        method = getattr(AsyncStatehouse, name)
+    for owner, name in [
+        (AsyncStatehouse, "impact"),
+        (AsyncStatehouse, "replay"),
+        (toolkit_calls, "replay_generation"),
+    ]:
+        method = getattr(owner, name)
 
         def spy(self, *arguments, name=name, method=method, **options):
             if options.get("limit") != 1:
                 calls.append((name, *arguments))
             return method(self, *arguments, **options)
 
-        monkeypatch.setattr(AsyncStatehouse, name, spy)
+        monkeypatch.setattr(owner, name, spy)
     trace(poisoned.client, WRONG, thread="ada")
     assert [call[0] for call in calls].count("impact") == 1
-    replays = [call[1:] for call in calls if call[0] == "replay"]
+    replays = [call[1:] for call in calls if call[0] != "impact"]
     assert {call[0] for call in replays} == {"", "ada", "eve", "job"}
     assert all(call[1] == call[2] for call in replays if not call[0])
 
