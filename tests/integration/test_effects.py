@@ -403,6 +403,7 @@ def test_inherited_attempt_does_not_reopen_the_effect_of_a_reused_name(client, a
     client.effect(agent_id, "r", "charge", lambda: "first")
     interrupt(client, f"{agent_id}-template")
     reuse_for_fork(client, agent_id, 0)
+    assert client.effects.list_unknown(agent_id) == []
     assert client.effect(agent_id, "r", "charge", lambda: "second", on_unknown="retry") == "first"
 
 

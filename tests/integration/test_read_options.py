@@ -121,6 +121,18 @@ def test_effects_in_doubt_are_listed_with_permission_for_their_prefix(tmp_path):
             with pytest.raises(PermissionDeniedError, match=r"read default/claim\*"):
                 clerk.effects.list_unknown(prefix="claim")
 
+            # With so many, a user who may read the namespace lists all its leases at once.
+            agents = [f"claim/{number}" for number in range(1, 10)]
+            for name in agents[1:]:
+                with pytest.raises(TimeoutError):
+                    admin.effect(name, "run", "pay", time_out, arguments=5, on_unknown="retry")
+
+            def list_as_each():
+                lists = [each.effects.list_unknown(prefix="claim/") for each in (admin, clerk)]
+                return [[effect.agent_id for effect in effects] for effects in lists]
+
+            assert admin.effect("claim/running", "run", "pay", list_as_each) == [agents, agents]
+
 
 def test_a_node_that_ignores_an_option_is_refused(client, run, agent_id, origins, monkeypatch):
     first = client.put(agent_id, "k", {"a": 1})
