@@ -119,8 +119,10 @@ class GenerationCheck:
         """Whether the agent has a commit in this range. An erasure does not begin an agent."""
         if through <= after:
             return False
-        erasures = {erasure.commit_ts for erasure in erasures_of(self._rows, agent, after, through)}
         for key, _ in self._rows.forward(Table.AGENT_EVENTS, agent + u64(after + 1), agent):
-            if number_of(key) not in erasures:
-                return number_of(key) <= through
+            commit_ts = number_of(key)
+            if commit_ts > through:
+                break
+            if not any(erasures_of(self._rows, agent, commit_ts - 1, commit_ts)):
+                return True
         return False
