@@ -168,16 +168,15 @@ class AgentNames:
         return self._grouped(agent_id) if is_readable and is_match else ""
 
     def remaining(self, seen: set[str]) -> Iterator[ActiveName | Pause]:
-        start, group, group_size = b"", "", 0
+        agents, group, group_size = self._walk(self._prefix), "", 0
         yield_point = YieldPoint()
-        while (agent := next(self._walk(self._prefix, start), None)) is not None:
-            start = agent + b"\x00"
+        while (agent := next(agents, None)) is not None:
             name = self._grouped(last_name(agent, len(self._scope)))
             if self.is_group(name):
                 group_size = group_size + 1 if name == group else 1
                 group = name
                 if name in seen or group_size == GROUP_AGENTS_MAX:
-                    start = self._scope + escaped(name) + b"\xff"
+                    agents = self._walk(self._prefix, self._scope + escaped(name) + b"\xff")
             commit_ts = 0 if name in seen else self._last_event(agent)
             if commit_ts:
                 yield ActiveName(name, commit_ts)
