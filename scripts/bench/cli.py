@@ -26,7 +26,7 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
-    "follower_reads": 'reads on followers, also with durability="exit"; `saturation` runs it too',
+    "follower_reads": 'reads on followers, also with durability="exit"',
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
     "long_run": "disk and CPU time of a run of 434 model calls, on create_agent and deepagents",
@@ -54,7 +54,7 @@ SECTIONS: Final = {
     "trace": "the time of tracing a wrong answer among 10,000 threads of one turn",
     "forget": "the calls and the CPU time of forgetting a customer, and a batch of 50",
     "age": "what grows with a deployment's age and size, beside PostgreSQL with pgvector",
-    "deep_agent": "loads of a deep agent's long thread; `age` runs it too",
+    "deep_agent": "loads of a deep agent's long thread",
     "first_search": "a new worker's filters, searches and queries, beside PostgreSQL with pgvector",
     "search_neighbours": "the commits of a bystander beside eight searches of 200,000 chunks",
     "importing": "an import from PostgreSQL and its repeat",
@@ -85,8 +85,6 @@ OPTIONAL: Final = (
     "first_search",
     "search_neighbours",
 )
-COMPANIONS: Final = {"saturation": "follower_reads", "age": "deep_agent"}
-"""The section that another one runs too. It can also be measured and saved alone."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -189,13 +187,9 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--render"]:
         pages.update(ROOT)
         return 0
-    names = list(requested_names)
-    for name, companion in COMPANIONS.items():
-        if name in names and companion not in names:
-            names.append(companion)
     if arguments[len(requested_names) :] == ["--show"]:
-        return _show(names)
-    names = names or [name for name in SECTIONS if name not in OPTIONAL]
+        return _show(requested_names)
+    names = requested_names or [name for name in SECTIONS if name not in OPTIONAL]
     sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}
     for section in sections.values():
         if hasattr(section, "add_arguments"):

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from scripts.bench import excerpts, sizing, tables
-from scripts.bench.results import Report
+from scripts.bench.results import RELEASE, Report
 
 BLOCK: Final = re.compile(r"(<!-- results: ([\w ]+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
-MACHINE: Final = ("CPUs", "PostgreSQL")
+MACHINE: Final = (RELEASE, "CPUs", "PostgreSQL")
 """What the performance page shows of the saved environments."""
 
 
@@ -51,7 +51,6 @@ def update(root: Path) -> None:
 _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
     "environment": partial(tables.environment, labels=MACHINE),
     "sizing": sizing.figures,
-    "node_memory": sizing.memory,
     "follower_reads": sizing.follower_reads,
     "both_settings": sizing.both_settings,
 }

@@ -12,6 +12,7 @@ OTHER_SYSTEMS: Final = ("etcd", "PostgreSQL", "SQLite")
 """A column whose name starts with one of these is a peer; others are variants of Statehouse."""
 RELEASE_COLUMN: Final = re.compile(rf"{STATEHOUSE} \d+\.\d+\.\d+")
 """The name of a column that has an earlier release."""
+RELEASE: Final = "Release"
 MACHINE_STATE: Final = "Machine at the start"
 BUSY: Final = "busy"
 

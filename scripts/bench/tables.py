@@ -6,8 +6,12 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import groupby
 from statistics import median
+from typing import Final
 
 from scripts.bench.results import STATEHOUSE, Report, Row, Target
+
+_RATIO_TOLERANCE: Final = 0.1
+"""How far a ratio may be from the quotient of the values beside it, before it needs its range."""
 
 
 def section(report: Report) -> str:
@@ -23,17 +27,28 @@ def section(report: Report) -> str:
     return "\n\n".join(tables)
 
 
-def summary(rows: Sequence[Row], subject: str = STATEHOUSE) -> str:
+def summary(rows: Sequence[Row]) -> str:
     """Return one short table for rows that may have different columns. Losses are bold."""
     title, names = _split_shared_title([row.name for row in rows])
     lines = []
     for name, row in zip(names, rows, strict=True):
-        cells = {title: name, subject: _value(row)}
+        cells = {title: name, STATEHOUSE: _value(row)}
         # The columns of a count are its seeds, which `_value` has added up.
         if not row.totals:
             for column in list(row.samples)[1:]:
                 cells[column] = _comparison(row, column, with_range=False)
         lines.append(cells)
+    return _sparse_table(lines)
+
+
+def ratios(rows: Sequence[Row]) -> str:
+    """Return a table like `summary`, but without the values."""
+    title, names = _split_shared_title([row.name for row in rows])
+    lines = []
+    for name, row in zip(names, rows, strict=True):
+        others = list(row.samples)[1:]
+        cells = {f"Ratio to {column}": _ratio(row, column, with_range=False) for column in others}
+        lines.append({title: name} | cells)
     return _sparse_table(lines)
 
 
@@ -88,14 +103,26 @@ def _value(row: Row) -> str:
 
 
 def _comparison(row: Row, column: str, *, with_range: bool) -> str:
-    """Format a column's median and the subject's ratio to it, which is bold if it is a loss."""
+    """Format a column's median and the subject's ratio to it."""
     value = _quantity(median(row.samples[column]), row.unit)
     if not all(row.samples[column]):
         return value
-    ratios = row.ratios(column)
-    ratio = _spread(ratios, "x") if with_range else _quantity(median(ratios), "x")
-    is_loss = column in row.peers and not row.reaches(ratios, 1)
-    return f"{value}, **{ratio}**" if is_loss else f"{value}, {ratio}"
+    return f"{value}, {_ratio(row, column, with_range=with_range or _is_surprising(row, column))}"
+
+
+def _ratio(row: Row, column: str, *, with_range: bool) -> str:
+    """Format the subject's ratio to a column, which is bold if it is a loss."""
+    by_round = row.ratios(column)
+    ratio = _spread(by_round, "x") if with_range else _quantity(median(by_round), "x")
+    is_loss = column in row.peers and not row.reaches(by_round, 1)
+    return f"**{ratio}**" if is_loss else ratio
+
+
+def _is_surprising(row: Row, column: str) -> bool:
+    """Return whether the rounds vary so much that the medians seem to contradict their ratio."""
+    ratio, quotient = median(row.ratios(column)), median(row.values) / median(row.samples[column])
+    is_reversed = (ratio > 1) != (quotient > 1)
+    return is_reversed or not math.isclose(ratio, quotient, rel_tol=_RATIO_TOLERANCE)
 
 
 def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:

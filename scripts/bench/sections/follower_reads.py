@@ -87,8 +87,6 @@ def _cpu_time(run: Run) -> Iterator[Row]:
     title = f"CPU time per turn, {default.conversations} at once"
     yield Row(f"{title}: busiest node", "ms", busiest, Target(0.7, OFF))
     yield Row(f"{title}: all three nodes", "ms", all_nodes, Target(1, OFF))
-    rates = {name: [1000 / ms for ms in times_ms] for name, times_ms in busiest.items()}
-    yield Row("Calculated limit on three machines", "turns/s", rates, higher_is_better=True)
 
     combined = {name: samples["busiest"][name] for name in (BOTH, EXIT)} | {NEITHER: busiest[OFF]}
     yield Row(f"{title}, by setting: busiest node", "ms", combined)

@@ -6,9 +6,7 @@ from statistics import mean
 from typing import Final
 
 from scripts.bench import workers
-from scripts.bench.loads.langgraph import agents
 from scripts.bench.loads.support_agent import support_agents
-from scripts.bench.machine import cpu_clock
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, Samples, log
 from scripts.bench.servers import network, slow_disk, start_peers, start_statehouse
@@ -17,8 +15,6 @@ from scripts.bench.workers import Load
 
 THREADS: Final = 14
 """A multiple of the turns between two summaries, so that every sample has as many of those."""
-RATE: Final = 20
-CONCURRENCY: Final = 64
 ROUNDS: Final = 6
 
 
@@ -54,32 +50,9 @@ def _support_turns(run: Run, cluster: Server) -> dict[str, Samples]:
     return run.paired(samplers, at_full_load=True)
 
 
-def _sample_busy(load: Load, server: Server, turns: int) -> dict[str, float]:
-    clock = cpu_clock([server.leader_pid()])
-    before_s = clock()
-    load.call("one_turn_each", CONCURRENCY)
-    return {"leader_ms": (clock() - before_s) * 1000 / turns}
-
-
-def _plain_turns(run: Run, cluster: Server) -> Iterator[Row]:
-    """What a graph without middleware or memories costs the leader, for the capacity guide."""
-    count = CONCURRENCY * (1 if run.quick else 2)
-    load = Load(workers.start(run), agents, cluster.endpoint(), count)
-    load.call("one_turn_each", CONCURRENCY)
-    samplers = {
-        f"{RATE} turns/s": partial(load.sample, cluster, run.seconds(1.5), "at_rate", RATE, 1),
-        f"{CONCURRENCY} at once": partial(_sample_busy, load, cluster, count),
-    }
-    for title, sample in samplers.items():
-        samples = run.paired({STATEHOUSE: sample}, at_full_load=True, rounds_max=3)
-        yield Row(f"Leader CPU per LangGraph turn, {title}", "ms", samples["leader_ms"])
-
-
 def measure(run: Run) -> Iterator[Row]:
     run.versions["Delayed round trip"] = f"{network.round_trip_ms():.1f} ms"
-    cluster = start_statehouse(run)
-    near = _support_turns(run, cluster)
-    plain_rows = list(_plain_turns(run, cluster))
+    near = _support_turns(run, start_statehouse(run))
     distant = _support_turns(run, start_statehouse(run, distant=True))
     round_trip = f"{network.ROUND_TRIP_MS} ms round trip"
     if slow_disk.is_available():
@@ -92,6 +65,3 @@ def measure(run: Run) -> Iterator[Row]:
         yield Row(f"Support agent, {title}: a turn", "ms", samples["turn_ms"])
         yield Row(f"Support agent, {title}: server CPU per turn", "ms", samples["servers_ms"])
         yield Row(f"Support agent, {title}: application CPU per turn", "ms", samples["clients_ms"])
-    leader_ms = {STATEHOUSE: near["leader_ms"][STATEHOUSE]}
-    yield Row("Leader CPU per create_agent turn, one at a time", "ms", leader_ms)
-    yield from plain_rows

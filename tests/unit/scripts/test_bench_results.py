@@ -75,14 +75,14 @@ def test_an_excerpt_has_every_comparison_with_a_peer_and_no_unchosen_row():
     table, _ = text.split("\n\n")
     assert table.split("\n")[0].replace(" ", "") == "||Statehouse|etcd3.4|PostgreSQL|SQLite|"
     assert _table_cells(table) == [
-        ["commits", "40/s", "20/s, **0.900x**", "20/s, 2x", ""],
+        ["commits", "40/s", "20/s, **0.900x (0.500 to 2)**", "20/s, 2x", ""],
         ["latency", "2.50 ms", "5 ms, 0.500x", "", "0.500 ms, **5x**"],
     ]
 
 
 def test_a_chosen_row_keeps_its_variants_and_shows_no_target():
     row = Row("page", "ms", {"Statehouse": [1, 3], "short": [2, 2]}, Target(0.95, "short"))
-    table, _ = excerpts.excerpt({"chat_history": _report(row)}).split("\n\n")
+    table, _ = excerpts.excerpt({"large_histories": _report(row)}).split("\n\n")
     assert _table_cells(table) == [["page", "2 ms", "2 ms, 1x"]]
 
 
@@ -109,12 +109,17 @@ def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
     assert _table_cells(table) == [["found", "3 of 10", "10 of 10"], ["x", "", "1 of 10"]]
 
 
-def test_an_excerpt_says_when_each_section_was_measured():
-    old, new = _report(Date="2026-12-26"), _report(Date="2026-12-29")
-    assert excerpts.sources({"a": new, "b": old, "c": new}) == (
-        "Measured on 2026-12-29 with `scripts/bench.py a c`. "
-        "Measured on 2026-12-26 with `scripts/bench.py b`."
+def test_an_excerpt_names_its_command_and_each_section_from_a_busy_machine():
+    reports = {"a": _report(LATENCY_ROW), "b": _report(LATENCY_ROW, **{MACHINE_STATE: BUSY})}
+    assert excerpts.sources(reports) == (
+        "From `scripts/bench.py a b`. **The results of `b` are from a busy machine.**"
     )
+
+
+def test_a_row_that_shows_only_its_ratios_still_shows_a_loss():
+    row = Row("Whole application", "ms", {"Statehouse": [6], "PostgreSQL": [3]})
+    table, _ = excerpts.excerpt({"saturation": _report(row)}).split("\n\n")
+    assert _table_cells(table) == [["Whole application", "**2x**"]]
 
 
 def test_a_peer_below_the_clock_resolution_has_no_ratio():
@@ -202,8 +207,9 @@ def test_the_performance_page_has_every_comparison():
 
 def test_no_pattern_of_the_excerpts_is_out_of_date():
     reports = pages.saved_reports(ROOT)
-    for section, pattern in [*excerpts.FIGURES.items(), *excerpts.GRIDS.items()]:
-        assert any(re.fullmatch(pattern, row.name) for row in reports[section].rows), section
+    for patterns in (excerpts.FIGURES, excerpts.GRIDS, excerpts.RATIOS):
+        for section, pattern in patterns.items():
+            assert any(re.fullmatch(pattern, row.name) for row in reports[section].rows), section
 
 
 def test_show_prints_every_saved_row(capsys):

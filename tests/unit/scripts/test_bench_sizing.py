@@ -16,32 +16,23 @@ def saturation(leader=70, machine=99, client=20):
         "machine, of all its cores": machine,
         "busiest client process": client,
     }
-    values = {"Recorded turns, saturated: throughput": 41, "Whole application: saturated": 17}
-    for rate, latency_ms in ((10, 50), (20, 60), (31, 90)):
-        values[f"Recorded turns, {rate} turns/s: latency, p50"] = latency_ms
-    for title in ("Recorded turns, saturated", "Whole application, on Statehouse"):
-        values |= {f"{title}: {process}": percent for process, percent in cpu_use.items()}
+    values = {"Recorded turns, saturated: throughput": 41}
+    values |= {f"Recorded turns, saturated: {name}": percent for name, percent in cpu_use.items()}
     return {"saturation": report(values)}
 
 
 def test_figures_are_derived_from_the_results():
-    turn_results = {
-        "Leader CPU per LangGraph turn, alone": 12.0,
-        "Leader CPU per LangGraph turn, busy": 4.0,
-        "Leader CPU per create_agent turn, one at a time": 25.0,
-    }
     text = sizing.figures(
         saturation()
         | {
-            "turn": report(turn_results),
             "watches": report({"5,000 idle watches: CPU of the busiest node": 11.2}),
             "chat": report({"Chat of 200 turns: storage per node": 1.5}),
         }
     )
-    for figure in ("ran 17 turns", "25.0 ms", "from 12.0 ms", "uses 11% of", "7.5 kB"):
+    for figure in ("uses 11% of", "7.5 kB"):
         assert figure in text
     throughput = text.splitlines()[0]
-    for figure in ("**41 turns per second**", "At 20 turns", "60 ms", "**400 active"):
+    for figure in ("**41 turns per second**", "**410 active", "`scripts/bench.py saturation`"):
         assert figure in throughput
 
 
@@ -55,22 +46,22 @@ def test_figures_are_derived_from_the_results():
     ],
 )
 def test_the_likely_limit_is_named_as_a_guess(cpu_use, limit):
-    assert sizing.figures(saturation(**cpu_use)).count(limit) == 2
+    assert limit in sizing.figures(saturation(**cpu_use))
 
 
 def test_missing_results_are_not_hidden():
     assert sizing.figures({}) == "Not measured."
-    assert sizing.memory({}) == "Not measured."
-    with pytest.raises(LookupError, match="Leader CPU"):
-        sizing.figures({"turn": report({"A renamed row": 1.0})})
+    with pytest.raises(LookupError, match="idle watches"):
+        sizing.figures({"watches": report({"A renamed row": 1.0})})
 
 
 def test_the_factor_of_both_settings_is_paired_within_each_round():
     samples = {"Both settings": [5, 10, 2], "Only exit": [6, 12, 8], "Neither": [10, 30, 8]}
-    followers = Row("Followers", "ms", {"Reads on followers": [7], "Reads on the leader": [10]})
+    followers = Row("A single turn", "ms", {"Reads on followers": [7], "Reads on the leader": [10]})
     rows = [followers, Row("Combined", "ms", samples)]
     reports = {"follower_reads": Report(rows, {"Date": "2027-01-01"}, 3, False)}
     text = sizing.both_settings(reports)
-    for figure in ("**a factor of 3.0** (2.0 to 4.0", "10.0 ms with neither", "5.0 ms with both"):
+    for figure in ("**a factor of 3.0** (2.0 to 4.0", "alone by 1.7"):
         assert figure in text
+    assert "0.700x" in sizing.follower_reads(reports)
     assert "Combined" not in sizing.follower_reads(reports)
