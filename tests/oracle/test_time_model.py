@@ -36,9 +36,11 @@ TTL_US = 5 * SECOND_US
 TOLERANCE_US = 5 * SECOND_US
 AGENTS = ("a", "b")
 KEYS = ("k", "inbox/k")
+RIVALS = {"": ".statehouse/resume", ".statehouse/resume": ""}
+"""An agent's claim, whose name is empty, and this lease exclude each other."""
 
 agents = st.sampled_from(AGENTS)
-leases = st.tuples(agents, st.sampled_from(["", "lock"]))
+leases = st.tuples(agents, st.sampled_from(["lock", *RIVALS]))
 writes = st.tuples(st.sampled_from(KEYS), st.sampled_from([None, 0, TTL_US, 2 * TTL_US]))
 steps = st.one_of(
     st.tuples(
@@ -186,9 +188,13 @@ class Model:
         self._start_timer((agent, key))
         return self._expect_commit(operation)
 
+    def _is_taken(self, lease):
+        agent, name = lease
+        return lease in self.held or (agent, RIVALS.get(name)) in self.held
+
     def _acquire(self, lease):
         acquire = _acquire_operation(lease)
-        if lease in self.held:
+        if self._is_taken(lease):
             return self._expect_rejection(Reason.LEASE_HELD, acquire)
         result = self._expect_commit(acquire)
         self._begin(lease)
@@ -204,7 +210,7 @@ class Model:
 
     def _acquire_and_release(self, lease):
         operations = _acquire_operation(lease), _release_operation(lease)
-        if lease in self.held:
+        if self._is_taken(lease):
             return self._expect_rejection(Reason.LEASE_HELD, *operations)
         self.existing_agents.add(lease[0])
         return self._expect_commit(*operations)
@@ -307,6 +313,13 @@ def _lost(lease):
 # A removed agent's claim leaves a row, and its next generation inherits a lease record.
 @example(
     [([("acquire", ("a", "")), ("remove", "a", True), ("acquire", ("b", "")), ("fork", "b")], 0)]
+)
+# Whichever of the two rivals comes first keeps the other out, but only on its own agent.
+@example(
+    [
+        ([("acquire", ("a", "")), ("acquire", ("b", ".statehouse/resume"))], 0),
+        ([("acquire", ("a", ".statehouse/resume")), ("acquire and release", ("b", ""))], 0),
+    ]
 )
 # A touch outlasts the first TTL, and passes to the version that an attach makes.
 @example(
