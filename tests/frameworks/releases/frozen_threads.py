@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated, TypedDict
 from unittest.mock import AsyncMock, patch
 
+from google.adk.events import Event
 from google.adk.memory.memory_entry import MemoryEntry
 from google.genai import types
 from langchain_core.messages import HumanMessage
@@ -109,6 +110,22 @@ def write_runs(client):
     graph.invoke({"messages": ["hello"]}, data.config("context"), context={"user_id": "cy"})
 
 
+def write_tenants(client):
+    """User 7's memory outlives its thread, and `shared` has its tenant and users from contexts."""
+
+    def note(state):
+        get_store().put(("notes", "7"), "home", {"text": state["messages"][-1].text})
+
+    saver = StatehouseSaver(client, erase_on_delete=True)
+    builder = StateGraph(MessagesState).add_node(note).add_edge(START, "note")
+    config = data.config("gone") | {"metadata": {"tenant": "acme", "user_id": "7"}}
+    builder.compile(saver, store=StatehouseStore(client)).invoke({"messages": ["Oslo"]}, config)
+    saver.delete_thread("gone")
+    for user in ("cy", "di"):
+        context = {"tenant": "acme", "user_id": user}
+        data.chat_graph(saver).invoke({"messages": ["hi"]}, data.config("shared"), context=context)
+
+
 def write_langgraph(client):
     saver = StatehouseSaver(client)
     for channel in data.CHANNELS:
@@ -164,6 +181,19 @@ def write_chat(client):
     Chat(LONG_NAME, client).append({"role": "user", "content": LARGE_MESSAGE})
 
 
+def count_messages(chat, step):
+    step.append({"role": "assistant", "content": f"I see {len(chat.messages())}."})
+
+
+def write_overtaken_step(client):
+    """A message arrives after the step has read the chat, so only `extra` says what it saw."""
+    chat = Chat("overtaken", client)
+    chat.append(CHAT[0])
+    with chat.step(run_id="count") as step:
+        count_messages(chat, step)
+        chat.append(CHAT[0])
+
+
 def write_memory_tool(client):
     command = {"command": "create", "path": "/memories/trip.md", "file_text": "Water: north"}
     StatehouseMemoryTool(client).call(command)
@@ -174,6 +204,14 @@ async def write_google(client):
     memory = MemoryEntry(content=types.UserContent("walks her dog"))
     await StatehouseMemoryService(client).add_memory(
         app_name="shop", user_id="ada", memories=[memory]
+    )
+    await remember_event(client, "my PIN is 4711")
+
+
+async def remember_event(client, text):
+    event = Event(id="pin", author="user", timestamp=1e9, content=types.UserContent(text))
+    await StatehouseMemoryService(client).add_events_to_memory(
+        app_name="shop", user_id="ben", events=[event]
     )
 
 
@@ -215,6 +253,8 @@ def write(url, now):
         ("chat", write_chat),
         ("langgraph", write_langgraph),
         ("runs", write_runs),
+        ("tenants", write_tenants),
+        ("steps", write_overtaken_step),
         ("requests", write_requests),
         ("deepagents", write_deep_agent),
         ("retained", write_retained),  # features.py gives this namespace a retention rule.

@@ -23,7 +23,14 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, Statehouse, ThreadDeletedError, conversations, provenance
+from statehouse import (
+    AsyncStatehouse,
+    Statehouse,
+    ThreadDeletedError,
+    conversations,
+    forgetting,
+    provenance,
+)
 from tests.compat import frozen
 from tests.frameworks.releases import frozen_support as support
 from tests.frameworks.releases import frozen_threads as threads
@@ -190,6 +197,44 @@ def test_a_thread_keeps_an_inherited_channel_and_the_user_of_its_context(url):
         StatehouseSaver(client).copy_thread("context", "copy")
         found = conversations.find_threads(client, metadata={"user_id": "cy"})
         assert {thread.agent_id for thread in found} == {"context", "copy"}
+
+
+since_0_17_0 = pytest.mark.parametrize("url", frozen.releases_since("0.17.0"), indirect=True)
+
+
+@since_0_17_0
+def test_memories_and_threads_keep_their_tenants(url):
+    with Statehouse(url, "tenants") as client:
+        namesake = {"tenant": "globex", "user_id": "7"}
+        (memory,) = forgetting.forget(client, metadata=namesake, dry_run=True).proposed
+        assert (memory.name, memory.other_writers) == ("notes/7/home", ("tenant=acme",))
+        second_user = {"tenant": "acme", "user_id": "di"}
+        (thread,) = forgetting.forget(client, metadata=second_user, dry_run=True).shared
+        assert thread.name == "shared"
+
+
+@since_0_17_0
+def test_a_step_is_run_again_on_the_messages_that_it_saw(url):
+    with Statehouse(url, "steps") as client:
+        chat = Chat("overtaken", client)
+        assert [message["content"] for message in chat.messages()[2:]] == ["I see 1."]
+        (run,) = chat.rerun(
+            client.replay(run_id="count"), lambda step, _: threads.count_messages(chat, step)
+        )
+        assert not run.diffs
+
+
+@since_0_17_0
+async def test_a_changed_event_replaces_an_adk_memory_that_was_loaded(url, tmp_path):
+    """A dump has no history, so only the memory's checksum shows that nobody has corrected it."""
+    agent_id, dump = "google-adk-memory/shop/ben", tmp_path / "dump.json"
+    support.run("statehouse.cli", url, "dump", agent_id, "-o", dump, namespace="google_adk")
+    support.run("statehouse.cli", url, "load", agent_id, dump, namespace="loaded")
+    async with AsyncStatehouse(url, "loaded") as client:
+        await threads.remember_event(client, "my PIN is masked")
+        memory = StatehouseMemoryService(client)
+        found = await memory.search_memory(app_name="shop", user_id="ben", query="PIN")
+    assert [item.content.parts[0].text for item in found.memories] == ["my PIN is masked"]
 
 
 def test_chat(url):
