@@ -130,5 +130,5 @@ def test_the_advice_upgrades_related_packages_but_not_the_application(install):
 def test_the_advice_says_how_to_find_packages_that_the_upgrade_breaks(install):
     install("openai-agents", "0.2.4")
     _, pip_command, next_step, _ = extras.upgrade_advice("openai-agents").splitlines()
-    assert pip_command.strip() == 'pip install --upgrade "openai-agents>=0.25"'
+    assert pip_command.strip() == 'pip install --upgrade "openai-agents>=0.30"'
     assert "`pip check`" in next_step
