@@ -534,6 +534,18 @@ def test_a_narrowed_request_succeeds_but_is_not_complete(client, ctl, narrowing,
     assert (code, report["is_complete"], report["threads_left"]) == (0, left is None, left or 0)
 
 
+def test_a_repeat_succeeds_for_a_user_who_had_only_memories_and_has_a_namesake(client):
+    lou = {"user_id": "7", "tenant": "acme"}
+    write_in_run(client, "expired", ("memories", "acme", "7"), "text", **lou)
+    client.erase("expired", everything=True, reason="expired")
+    say(client, "namesake", user_id="7", tenant="globex")
+    request = {"memories": ["memories/acme/7"], "check": [EMAIL], "reason": "request"}
+    for _ in range(2):
+        assert forget(client, metadata=lou, **request).is_complete
+    with pytest.raises(ForgetIncompleteError, match="no thread matches"):
+        forget(client, metadata=lou | {"tenant": "globx"}, check=[EMAIL], reason="request")
+
+
 def test_a_tag_narrows_only_beside_metadata(client, file):
     for thread, tag in (("a", "web"), ("b", "customer-7")):
         say(client, thread, [tag], user_id="lou")

@@ -14,6 +14,7 @@ from statehouse.models.events import ErasureChange
 
 _KIND_FIELD: Final = "forget"
 _LACKS_TENANT_FIELD: Final = "forget_without_tenant"
+_WROTE_IN_TENANT_FIELD: Final = "forget_in_tenant"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +25,16 @@ class Erasure:
     commit_ts: int
     lacks_tenant: bool = False
     """The `Identity.lacks_tenant` of its plan, which the erased threads can no longer show."""
+    wrote_in_tenant: bool = False
+    """Likewise `Identity.wrote_in_tenant`, which the erased memories can no longer show."""
 
 
-def erasure_extra(item: Item, *, lacks_tenant: bool = False) -> dict[str, str]:
+def erasure_extra(
+    item: Item, *, lacks_tenant: bool = False, wrote_in_tenant: bool = False
+) -> dict[str, str]:
     """Return the `extra` metadata of the commit that erases an item."""
-    return {_KIND_FIELD: item.kind} | ({_LACKS_TENANT_FIELD: "true"} if lacks_tenant else {})
+    flags = {_LACKS_TENANT_FIELD: lacks_tenant, _WROTE_IN_TENANT_FIELD: wrote_in_tenant}
+    return {_KIND_FIELD: item.kind} | {name: "true" for name, is_set in flags.items() if is_set}
 
 
 async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Erasure]:
@@ -43,6 +49,7 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
         if kind not in get_args(ItemKind):
             continue
         lacks_tenant = _LACKS_TENANT_FIELD in event.metadata.extra
+        wrote_in_tenant = _WROTE_IN_TENANT_FIELD in event.metadata.extra
         for operation in event.operations:
             change = operation.system_change
             # An erasure of what precedes the first commit only waited for the disks.
@@ -51,5 +58,6 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
                 if change.key == ATTRIBUTES_KEY:  # See `Eraser._commit_only_thread`.
                     address = only_thread_in(operation.agent_id)
                 item = Item(cast("ItemKind", kind), address)
-                erasures.append(Erasure(item, change.before or event.commit_ts, lacks_tenant))
+                before = change.before or event.commit_ts
+                erasures.append(Erasure(item, before, lacks_tenant, wrote_in_tenant))
     return erasures

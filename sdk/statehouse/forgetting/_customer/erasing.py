@@ -82,6 +82,7 @@ class Eraser:
         *,
         shown_at: int = 0,
         lacks_tenant: bool = False,
+        wrote_in_tenant: bool = False,
     ) -> None:
         self._client = client
         self._attempt = attempt
@@ -89,6 +90,7 @@ class Eraser:
         self._progress = progress
         self._shown_at = shown_at
         self._lacks_tenant = lacks_tenant
+        self._wrote_in_tenant = wrote_in_tenant
         self._conflicts: Counter[Address] = Counter()
         self._changed_agents: set[str] = set()
         """The agents whose changes caused the latest conflict."""
@@ -158,10 +160,14 @@ class Eraser:
                 continue  # The report proposes the fork, if it has values of its own.
             erased.add(part.address)
             before = status.before or status.commit_ts
-            self._attempt.erasures.append(Erasure(part, before, self._lacks_tenant))
+            erasure = Erasure(part, before, self._lacks_tenant, self._wrote_in_tenant)
+            self._attempt.erasures.append(erasure)
 
     def _metadata_of(self, item: Item) -> dict[str, Any]:
-        return self._metadata | {"extra": erasure_extra(item, lacks_tenant=self._lacks_tenant)}
+        extra = erasure_extra(
+            item, lacks_tenant=self._lacks_tenant, wrote_in_tenant=self._wrote_in_tenant
+        )
+        return self._metadata | {"extra": extra}
 
     async def _commit(self, item: Item, examined_at: int, *, is_busy: bool) -> ErasureStatus:
         address = item.address

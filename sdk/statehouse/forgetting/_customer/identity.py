@@ -200,6 +200,11 @@ class Identity:
         """Whether a thread or a run has had the customer's id in a tenant that is not theirs."""
         return any(value not in self._own_tenants for _, value in self.tenants)
 
+    @property
+    def wrote_in_tenant(self) -> bool:
+        """Whether a readable memory shows that the customer's id exists in their tenant."""
+        return any(map(self.has_own_tenant, self.written))
+
     def has_own_tenant(self, version: MemoryVersion) -> bool:
         """Return whether a version records the customer's id, and the tenant that is theirs."""
         return self._are_own(self._recorded_tenants(version))

@@ -692,6 +692,7 @@ class Report:
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
         lacks_tenant: See `Identity`.
+        wrote_in_tenant: See `Identity`.
         examined_at: The last commit before it was read.
         purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
             has no deadline. None if retention has never trimmed anything.
@@ -711,6 +712,7 @@ class Report:
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
     lacks_tenant: bool = False
+    wrote_in_tenant: bool = False
     examined_at: int = 0
     purge_deadline_days: int | None = None
     target: Target = field(default_factory=Target)

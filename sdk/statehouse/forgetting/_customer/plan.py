@@ -157,7 +157,7 @@ class Planner:
         )
         # The customer's threads may all be proposals, and the operator may keep them all.
         if self._request.filter and not (report.has_thread or self._has_proposed_thread):
-            return replace(report, may_be_mistyped=await self._may_be_mistyped(now))
+            return replace(report, may_be_mistyped=await self._may_be_mistyped(now, erasures))
         return report
 
     async def _follow_and_decide(self) -> None:
@@ -346,7 +346,7 @@ class Planner:
                     others += await self._threads.other_tenants_of(agent_id)
         return others
 
-    async def _may_be_mistyped(self, now: datetime) -> bool:
+    async def _may_be_mistyped(self, now: datetime, erasures: list[Erasure]) -> bool:
         """Return whether a filter that matches nothing may have missed the customer's threads.
 
         Matching nothing is correct only for a user who has no threads at all. These are suspect:
@@ -359,7 +359,7 @@ class Planner:
         if not users:
             return True
         possible_ids = set(users.values())
-        if any(map(self._identity.has_own_tenant, self._identity.written)):
+        if self._identity.wrote_in_tenant or any(erasure.wrote_in_tenant for erasure in erasures):
             possible_ids.clear()  # Their threads are gone, and those with the id are a namesake's.
         for name in self._request.memories:
             labels = store_layout.parse_namespace(name)

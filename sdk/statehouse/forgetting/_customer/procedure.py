@@ -310,6 +310,7 @@ class Procedure:
             lambda step: progress(f"{ERASING} {step}"),
             shown_at=job.shown_at,
             lacks_tenant=plan.lacks_tenant,
+            wrote_in_tenant=plan.wrote_in_tenant,
         )
         try:
             while rest := await eraser.erase(items, examined_at=plan.examined_at):

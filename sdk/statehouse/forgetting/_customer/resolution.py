@@ -74,7 +74,11 @@ async def resolve(
         why_several = await _why_several_customers(client, plan)
         items = [await _held_back_if_doubtful(client, request, item, why_several) for item in items]
     return replace(
-        plan, items=tuple(items), lacks_tenant=identity.lacks_tenant, examined_at=head.commit_ts
+        plan,
+        items=tuple(items),
+        lacks_tenant=identity.lacks_tenant,
+        wrote_in_tenant=identity.wrote_in_tenant,
+        examined_at=head.commit_ts,
     )
 
 
