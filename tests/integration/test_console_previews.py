@@ -118,6 +118,31 @@ def test_a_merge_beside_a_writer_of_both_sides_can_be_finished(browser, client):
     assert (client.get("shop", "banner"), client.get("shop", "price")) == ("Sale", 3)
 
 
+@pytest.mark.parametrize(("side", "expected"), [("source", ["fork"]), ("both", [3, "fork"])])
+def test_a_forks_value_can_be_chosen_for_a_key_that_a_bot_keeps_rewriting(
+    browser, client, side, expected
+):
+    shop = f"rewritten-{side}"
+    client.put(shop, "tags", [])
+    client.fork(shop, f"{shop}-trial")
+    client.put(f"{shop}-trial", "tags", ["fork"])
+    client.put(shop, "tags", [1])
+    path = f"/merge?source={shop}-trial&target={shop}"
+
+    def choose_after_a_write(page, value):
+        client.put(shop, "tags", value)
+        (choice,) = re.findall(f'name="choose tags" value="({side}[^"]*)"', page)
+        return submit(browser, path, **fields_in(page), **{"choose tags": choice})
+
+    first = get(browser, path)
+    refused = choose_after_a_write(first, [2])
+    assert (refused.status, client.get(shop, "tags")) == (409, [2])
+    assert ["keeps changing" in page for page in (first, refused.text)] == [False, True]
+    client.put(f"{shop}-trial", "tags", ["never shown"])
+    assert choose_after_a_write(refused.text, [3]).status == 303
+    assert client.get(shop, "tags") == expected
+
+
 def test_a_union_is_offered_only_for_two_lists(browser, client):
     client.put("mixed", "k", 0)
     client.fork("mixed", "mixed-fork")
@@ -178,6 +203,9 @@ def test_the_preview_of_a_rollback_knows_that_a_value_was_erased(browser, client
         ("/threads?tag=vip&since={}", "last-week"),
         ("/inbox?until={}", "2026-02-31"),
         ("/threads?where=user_id=ada&where={}", "user_id=bob"),
+        ("/forget?where=user_id=ada&where={}", "acme"),
+        ("/forget?where=user_id=ada&since={}", "last-week"),
+        ("/forget?memories={}", "memories//ada"),
         ("/compare?id=typo&other={}", "shpo"),
         ("/compare?id=typo&a={}", "relase"),
         ("/search?id=typo&q=k&at={}", "relase"),
