@@ -330,6 +330,9 @@ def test_data_of_other_users_is_hidden(secure):
         assert denied(clerk.remove_agent, "bill-2") == "clerk erase default/bill-2"
         assert denied(lambda: list(clerk.replay())) == "clerk read default/*"
         assert denied(clerk.retention.set, versions=1) == "clerk admin default/*"
+        assert denied(clerk.retention.set, agents="b", versions=1) == "clerk admin default/*"
+        with pytest.raises(PermissionDeniedError, match=r"may not admin or read default/\*"):
+            clerk.retention.list()
         assert denied(clerk.cluster.transfer_leadership) == "clerk operate *"
         assert denied(clerk.auth.set_user, "clerk", ["admin"]) == "clerk admin *"
         assert set(admin.list_agents()) > set(clerk.list_agents()) >= {"bill-2"}
@@ -355,7 +358,10 @@ def test_a_merge_label_needs_permission_to_read_its_source(secure):
             tx = clerk.begin_transaction(extra=extra)
             tx._buffer_system_change("bill-6", LabelChange("merged/hidden", last))
             assert denied(tx.commit) == "clerk read default/hidden"
+        assert [label.name for label in admin.labels.list("bill-7")] == ["merged/hidden"]
+        assert clerk.labels.list("bill-7") == []
         clerk.merge("bill-7", "bill-6")
+        assert [label.name for label in clerk.labels.list("bill-6")] == ["merged/bill-7"]
         assert clerk.get("bill-6", "k") == 2
 
 

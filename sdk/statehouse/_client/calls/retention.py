@@ -47,31 +47,12 @@ async def _try_change(
     begin: Callable[[], BaseTransaction],
     change: RuleChange,
 ) -> int:
-    response = await _rules_to_change(session, listing)
+    response = await reads.read_one(session, listing)
     _check_change(list(decode.from_wire(response.rules)), change)
     tx = begin()
     tx._buffer_system_change("", change)
     tx._require(commits.expects_rules_unchanged_since(listing.namespace, response.served_at))
     return await committed(session, tx, "the retention rule", "it is safe to retry")
-
-
-async def _rules_to_change(
-    session: Session, listing: wire.ListRulesRequest
-) -> wire.ListRulesResponse:
-    try:
-        response: wire.ListRulesResponse = await reads.read_one(session, listing)
-    except errors.PermissionDeniedError as denial:
-        if denial.verb != "read":
-            raise
-        # `admin` allows the listing too, whereas `read` would not allow the change.
-        raise errors.PermissionDeniedError(
-            f"user {denial.user!r} needs the permission admin on {denial.scope} to change a"
-            " retention rule; nothing was written",
-            denial.user,
-            "admin",
-            denial.scope,
-        ) from None
-    return response
 
 
 def _check_change(stored: list[RetentionRule], change: RuleChange) -> None:

@@ -58,9 +58,8 @@ class Requirement(NamedTuple):
         return any(grant.covers(*self[:3], exact=self.exact) for grant in grants)
 
     def __str__(self) -> str:
-        if not self.namespace:
-            return f"{self.verb} everything"
-        return f"{self.verb} {self.scope}"
+        verbs = f"{self.verb} or {self.other_verb}" if self.other_verb else self.verb
+        return f"{verbs} {self.scope if self.namespace else 'everything'}"
 
     @property
     def scope(self) -> str:
