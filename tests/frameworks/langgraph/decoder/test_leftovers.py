@@ -4,6 +4,7 @@ import threading
 from itertools import count
 
 import pytest
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -88,6 +89,29 @@ def test_a_fork_runs_a_subgraph_that_had_finished_again(statehouse, keeps_state)
     expected = ["hello", "answer 1", "answer 2", "question", "answer 5", "answer 6"]
     assert texts(graph.get_state(data.config("retry")).values) == expected
     assert [item.text for item in conversations.read(statehouse, "retry").messages] == expected
+
+
+@pytest.mark.parametrize("names_checkpoint", [False, True])
+def test_a_fork_resumes_a_subgraph_with_state_as_langgraphs_saver_does(
+    statehouse, names_checkpoint
+):
+    def after_two_turns(saver):
+        graph = graph_of("list", saver, first=graph_of("list", True, inner=numbered_answers()))
+        graph.invoke({"messages": ["hello"]}, data.config("t"))
+        graph.invoke({"messages": ["question"]}, data.config("t"), interrupt_before=["first"])
+        return graph
+
+    def resumed(graph, config):
+        return texts(
+            graph.invoke(None, graph.get_state(config).config if names_checkpoint else config)
+        )
+
+    expected = resumed(after_two_turns(InMemorySaver()), data.config("t"))
+    graph = after_two_turns(StatehouseSaver(statehouse))
+    step = [step for step in conversations.read(statehouse, "t").steps if step.has_input][-1]
+    conversations.fork(statehouse, "t", step, "retry")
+    assert resumed(graph, data.config("retry")) == expected
+    assert "answer 2" in expected or not names_checkpoint
 
 
 def test_a_fork_has_no_later_question(statehouse):
