@@ -26,7 +26,7 @@ from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
 from statehouse.conversations._threads.deleted import Deletion, find_deletion
-from statehouse.conversations._threads.reading import read_for_display
+from statehouse.conversations._threads.reading import read_for_display, read_page
 from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse.models import (
     ABSENT,
@@ -326,7 +326,7 @@ class NamespaceView:
     ) -> Conversation:
         """Return one page of a conversation."""
         return await self.decode(
-            conversations.read,
+            read_page,
             agent_id,
             at or self.head,
             path=path or None,

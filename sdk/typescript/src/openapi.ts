@@ -1579,6 +1579,8 @@ export interface components {
          *             writing a summary.
          *         clears_chat: Whether the application removed all messages with it, outside any run, and
          *             wrote nothing in their place. `chat_history` begins after the last such step.
+         *         recorded_replies: The reply to each model call that it recorded, as with LangGraph's
+         *             `record_requests=True`, with its usage and the start of its text. Only `read` sets it.
          */
         Step: {
             id: string;
@@ -1628,6 +1630,8 @@ export interface components {
             lacks_usage?: boolean;
             /** @default false */
             clears_chat?: boolean;
+            /** @default [] */
+            recorded_replies?: components["schemas"]["Message"][];
         };
         /**
          * Interrupt

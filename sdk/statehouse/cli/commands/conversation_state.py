@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from statehouse import conversations
 from statehouse._values.formatting import counted, format_value_summary, one_line
 from statehouse.conversations._files import FILES, file_text, files_in, unified_diff, without_files
-from statehouse.conversations._threads.reading import state_after
+from statehouse.conversations._threads.reading import read_page, state_after
 from statehouse.conversations.model import INPUT, Placeholder, Step
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.file_changes import last_changes
@@ -63,7 +63,7 @@ def _last_step(client: Statehouse, agent: str, event: ReplayEvent) -> Step | Non
     commit = conversations.decode_commits(client, agent, [event]).get(event.commit_ts)
     if commit is not None and commit.steps:
         return commit.steps[-1]
-    page = conversations.read(client, agent, event.commit_ts, limit=1, with_abandoned=False)
+    page = read_page(client, agent, event.commit_ts, limit=1, with_abandoned=False)
     return page.steps[-1] if page.steps else None
 
 

@@ -18,6 +18,7 @@ from statehouse.conversations import is_framework_key
 from statehouse.conversations._attribution import causes
 from statehouse.conversations._threads.detection import framework_keys
 from statehouse.conversations._threads.last_answer import page_answer
+from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations._threads.redaction import for_display, redacted_value
 from statehouse.errors import (
     InvalidRequestError,
@@ -60,9 +61,7 @@ _Key = tuple[str, str, str]
 def last_page(client: Statehouse, agent: str, at: At | None) -> Conversation | None:
     """Return the latest steps of a thread, or None if the agent is not a thread."""
     with suppress(InvalidRequestError, NotFoundError, PermissionDeniedError):
-        return conversations.read(
-            client, agent, at, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
-        )
+        return read_page(client, agent, at, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False)
     return None
 
 

@@ -11,6 +11,7 @@ from statehouse._values.formatting import counted, one_line
 from statehouse.cli.common import output
 from statehouse.cli.common.settings import Settings
 from statehouse.conversations._threads.last_answer import page_answer
+from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations.model import INPUT, Conversation, Step
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder import removals, request_summary
@@ -91,9 +92,7 @@ def _steps_of_commit(client: Statehouse, agent: str, commit_ts: int) -> tuple[li
         if checkpoints and not steps:
             # The input of an `@entrypoint` is stored in a checkpoint, and only a page shows it.
             graph, _ = GraphKeys.of_checkpoint(agent, checkpoints[-1])
-            page = conversations.read(
-                client, agent, commit_ts, path=graph.ns, limit=1, with_abandoned=False
-            )
+            page = read_page(client, agent, commit_ts, path=graph.ns, limit=1, with_abandoned=False)
             inputs = [step for step in page.steps if step.name == INPUT]
             steps = [step for step in inputs if step.commit_ts == commit_ts]
     return steps, any(key.startswith(WRITES) for key in keys)

@@ -24,7 +24,7 @@ from statehouse.cli.common.settings import Settings
 from statehouse.conversations import is_framework_key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._decoding.tagging import FRAMEWORK
-from statehouse.conversations._threads.reading import may_have_abandoned
+from statehouse.conversations._threads.reading import may_have_abandoned, read_page
 from statehouse.conversations.model import INPUT, Conversation, DecodedCommit, Step, status_word
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations._base.recorded_requests import concerns_only_requests
@@ -79,7 +79,7 @@ class _AbandonedSteps:
     def _read_previous_page(self) -> None:
         newer = self._oldest_page
         try:
-            page = conversations.read(
+            page = read_page(
                 self._settings.client,
                 self._agent,
                 at=newer.commit_ts if newer else None,
@@ -367,7 +367,7 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
     lines, other_changes = [], changes.keys
     for path in [""] if "" in all_paths else sorted(all_paths & changed_paths):
         pair = [
-            conversations.read(settings.client, *side, path=path, with_abandoned=False)
+            read_page(settings.client, *side, path=path, with_abandoned=False)
             if path in existing
             else None
             for side, existing in zip(sides, paths, strict=True)

@@ -16,7 +16,7 @@ from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import flatten
 from statehouse.conversations import Conversation, Message, Placeholder, Step
 from statehouse.conversations._files import file_text, files_in
-from statehouse.conversations._threads.reading import state_after
+from statehouse.conversations._threads.reading import read_page, state_after
 from statehouse.errors import TrimmedError
 
 _HEADERS: Final = {
@@ -82,7 +82,7 @@ def _candidates(client: Statehouse, agent_id: str, path: str, at: int) -> Iterat
     # the latest state can be read, although it still has the old steps.
     for point, limit in ((at, 1), (None, None), (at, None)):
         with suppress(NotFoundError, TrimmedError):
-            page = conversations.read(client, agent_id, point, path=path or None, limit=limit)
+            page = read_page(client, agent_id, point, path=path or None, limit=limit)
             yield from _state_values(page.state)
             for step in flatten(page.all_steps):
                 yield from _step_values(step)

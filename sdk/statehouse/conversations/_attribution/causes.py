@@ -19,7 +19,7 @@ from statehouse._values.text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import is_unreadable
-from statehouse.conversations._threads.reading import read as read_conversation
+from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations._threads.threads import labels_at
 from statehouse.conversations.model import (
@@ -382,7 +382,7 @@ async def turn_inputs(client: AsyncStatehouse, commit: AgentCommit) -> TurnInput
     scoped: Any = client.with_options(namespace=commit.namespace)
     with suppress(*_READ_ERRORS):
         for limit in _TURN_LOOKBACK_STEPS:
-            request = read_conversation(
+            request = read_page(
                 scoped,
                 commit.agent_id,
                 at=applied_at(step),

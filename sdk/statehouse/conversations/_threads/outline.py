@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Final
 
+from statehouse.conversations._counting import count_calls
 from statehouse.conversations._decoding.abridging import CHANGED_FILES, MERGED_STEPS, abridged_page
 from statehouse.conversations._decoding.decoders import RecordedCalls
 from statehouse.conversations._threads.durations import has_untimed_step, working_time
@@ -352,40 +352,11 @@ def totals_of(
 
 
 def _count_calls(steps: Sequence[OutlineStep], calls: RecordedCalls) -> None:
-    """Fill in `responses`: a call counts once, by its recorded request, or else by its message.
-
-    A message is taken for a recorded reply if it has the same usage. A node may give it a new id,
-    or pass it to a later step that adds it to the conversation.
-    """
     for item in steps:
         item.recorded = calls.get(item.step.id, ())
-    unmatched = [_match_replies(item) for item in steps]
-    unshown = Counter(reply.usage for replies, _ in unmatched for reply in replies)
-    for item, (replies, messages) in zip(steps, unmatched, strict=True):
-        unrecorded = []
-        for message in messages:
-            if unshown[message.usage]:
-                unshown[message.usage] -= 1
-            else:
-                unrecorded.append(message)
-        uncounted = sum(reply.usage is None for reply in item.recorded)
-        # Such a message may report another call, or the sum of the recorded ones.
-        is_ambiguous = bool(replies) and len(unrecorded) > uncounted
-        item.responses += replies if is_ambiguous else replies + unrecorded
-        item.lacks_recorded_call = is_ambiguous or uncounted > len(unrecorded)
-
-
-def _match_replies(item: OutlineStep) -> tuple[list[Message], list[Message]]:
-    """Count a step's messages that it has recorded. Return its other replies and messages."""
-    replies, others = [reply for reply in item.recorded if reply.usage], []
-    for message in (message for message in item.generated if message.usage):
-        usages = [reply.usage for reply in replies]
-        if message.usage in usages:
-            del replies[usages.index(message.usage)]
-            item.responses.append(message)
-        else:
-            others.append(message)
-    return replies, others
+    counted = count_calls([(item.generated, item.recorded) for item in steps])
+    for item, own in zip(steps, counted, strict=True):
+        item.responses, item.lacks_recorded_call = own.responses, own.is_incomplete
 
 
 def _lacks_usage(message: Message) -> bool:

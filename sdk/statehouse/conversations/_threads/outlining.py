@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse.conversations._decoding.decoders import OutlineCache, RecordedCalls, decoder_of
+from statehouse.conversations._decoding.decoders import OutlineCache
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.outline import Outline
-from statehouse.conversations._threads.reading import find_conversation
+from statehouse.conversations._threads.reading import find_conversation, recorded_calls
 from statehouse.conversations.model import Conversation
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
@@ -113,10 +113,7 @@ async def read_outline(
 @for_both_clients
 async def outline_of_page(client: AsyncStatehouse, page: Conversation) -> Outline:
     """Return the outline of a page that has been decoded in full, with its recorded calls."""
-    calls: RecordedCalls = {}
-    if decoder := decoder_of(page.framework):
-        await decoder.add_recorded_calls(Source(client, page.agent_id, page.commit_ts), page, calls)
-    return Outline.of_page(page, calls)
+    return Outline.of_page(page, await recorded_calls(client, page))
 
 
 async def _catch_up(client: AsyncStatehouse, agent_id: str, at: int, memo: OutlineMemo) -> None:

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse.conversations._decoding.decoders import Decoder, decoder_of, installed
+from statehouse.conversations._decoding.decoders import (
+    Decoder,
+    RecordedCalls,
+    decoder_of,
+    installed,
+)
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
 from statehouse.conversations.model import Conversation, DecodedCommit, Step
@@ -54,6 +60,48 @@ async def read(
         PointOutOfRangeError: The point is after the latest commit, or a time before the first.
         TrimmedError: Retention has removed the point.
     """
+    page: Conversation = await read_page(
+        client, agent_id, at, path=path, limit=limit, before=before, with_abandoned=with_abandoned
+    )
+    calls = await recorded_calls(client, page)
+    return _with_replies(page, calls) if calls else page
+
+
+async def recorded_calls(client: AsyncStatehouse, page: Conversation) -> RecordedCalls:
+    """Read the replies to the model calls that the steps of a page have recorded."""
+    calls: RecordedCalls = {}
+    if decoder := decoder_of(page.framework):
+        await decoder.add_recorded_calls(Source(client, page.agent_id, page.commit_ts), page, calls)
+    return calls
+
+
+def _with_replies(page: Conversation, calls: RecordedCalls) -> Conversation:
+    def completed(steps: Iterable[Step]) -> tuple[Step, ...]:
+        return tuple(
+            replace(
+                step,
+                recorded_replies=calls.get(step.id, ()),
+                subgraphs=tuple(_with_replies(subgraph, calls) for subgraph in step.subgraphs),
+            )
+            for step in steps
+        )
+
+    abandoned = tuple(replace(branch, steps=completed(branch.steps)) for branch in page.abandoned)
+    return replace(page, steps=completed(page.steps), abandoned=abandoned)
+
+
+@for_both_clients
+async def read_page(
+    client: AsyncStatehouse,
+    agent_id: str,
+    at: At | None = None,
+    *,
+    path: str | None = None,
+    limit: int | None = None,
+    before: str | None = None,
+    with_abandoned: bool = True,
+) -> Conversation:
+    """Like `read`, for callers that count no tokens: it does not read the recorded requests."""
     check_positive(limit=limit)
     source = await _source(client, agent_id, at)
     decoder, paths, path = await find_conversation(source, path)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from statehouse._toolkit.progress import StageProgress
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._threads.reading import read
+from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations.model import CALLING_THREAD
 from statehouse.errors import (
     InvalidRequestError,
@@ -182,7 +182,7 @@ class ThreadCache:
         try:
             if await _has_only_grown(Source(client, history.agent.agent_id, last_commit), history):
                 return set()
-            conversation = await read(client, history.agent.agent_id, at=last_commit)
+            conversation = await read_page(client, history.agent.agent_id, at=last_commit)
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             return set()
         return {step.id for branch in conversation.abandoned for step in branch.steps}

@@ -14,7 +14,7 @@ from statehouse.conversations._decoding.decoders import decoder_of, is_framework
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
-from statehouse.conversations._threads.reading import list_paths, read
+from statehouse.conversations._threads.reading import list_paths, read_page
 from statehouse.conversations.model import Conversation, Message, Placeholder
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.limits import SEARCH_TEXTS_MAX
@@ -326,7 +326,9 @@ class _CurrentStateSearch:
                 if path in conversations:
                     continue
                 try:
-                    conversation = await read(client, agent_id, path=path, with_abandoned=False)
+                    conversation = await read_page(
+                        client, agent_id, path=path, with_abandoned=False
+                    )
                     conversations[path] = await _with_all_state(client, conversation)
                 except NotFoundError:
                     continue

@@ -4,6 +4,7 @@ import pytest
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
 from statehouse.conversations._threads.outlining import read_outline
 from statehouse.integrations.langgraph import StatehouseSaver
 
@@ -47,7 +48,7 @@ FIRST_NODES = {
 
 
 @pytest.mark.parametrize(("first", "input_tokens"), FIRST_NODES.values(), ids=FIRST_NODES)
-def test_the_export_and_the_console_count_each_call_once(statehouse, first, input_tokens):
+def test_the_sdk_the_export_and_the_console_count_each_call_once(statehouse, first, input_tokens):
     def answer(state):
         return {"messages": [*filter(None, [state.get("draft")]), call(20)]}
 
@@ -62,3 +63,19 @@ def test_the_export_and_the_console_count_each_call_once(statehouse, first, inpu
     assert totals.tokens == sum(
         item.input_tokens + item.output_tokens for item in run.tokens.values()
     )
+    (read,) = conversations.read(statehouse, "t").runs
+    assert read.usage == run.tokens
+
+
+def test_a_reply_that_is_shown_after_an_approval_counts_in_the_run_that_asked_for_it(statehouse):
+    def show(state):
+        interrupt("Send it?")
+        return {"messages": [state["draft"]]}
+
+    builder = StateGraph(State).add_sequence([("write", lambda _: {"draft": call(100)}), show])
+    saver = StatehouseSaver(statehouse, record_requests=True)
+    graph = builder.add_edge(START, "write").compile(saver)
+    for value in ({"messages": ["Hello"]}, Command(resume=True)):
+        graph.invoke(value, {"configurable": {"thread_id": "t"}})
+    runs = conversations.read(statehouse, "t").runs
+    assert [[reply.usage.input_tokens for reply in run.responses] for run in runs] == [[100], []]

@@ -19,7 +19,7 @@ from statehouse.conversations._formats.content import (
     plain,
 )
 from statehouse.conversations._threads.last_answer import page_answer
-from statehouse.conversations._threads.reading import read as read_conversation
+from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations.model import (
     TEXT_BLOCK,
     Conversation,
@@ -335,9 +335,7 @@ async def read_requests(
 
     if step is not None:
         return await requests_of(step)
-    page = await read_conversation(
-        client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False
-    )
+    page = await read_page(client, agent_id, limit=ANSWER_LOOKBACK_STEPS, with_abandoned=False)
     answering = answering_step(page)
     requests = await requests_of(answering) if answering else []
     if not requests:

@@ -22,6 +22,7 @@ from statehouse import InvalidRequestError, PermissionDeniedError, StaleOwnerErr
 from statehouse._toolkit.both_clients import raising_abort_cause
 from statehouse._toolkit.views import inline_view, run_inline
 from statehouse.conversations._text.wording import Wording, replace_text
+from statehouse.conversations._threads.reading import read_page
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.layout import SENDS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
@@ -185,7 +186,7 @@ class _Corrector:
 
     async def _stored_fields(self, thread_id: str, path: str) -> list[str]:
         agent_id = thread_agent(thread_id)
-        stored = await conversations.read(self._client, agent_id, path=path, with_abandoned=False)
+        stored = await read_page(self._client, agent_id, path=path, with_abandoned=False)
         values = {**stored.state, "messages": stored.messages}
         return [name for name, value in values.items() if self._has_text(value)]
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.deleted import check_not_erased
 from statehouse.conversations._threads.last_answer import page_answer
-from statehouse.conversations._threads.reading import list_paths, read
+from statehouse.conversations._threads.reading import list_paths, read_page
 from statehouse.conversations.model import EARLIER, FORK, INPUT, UPDATE, Conversation, Step
 from statehouse.errors import InvalidRequestError, NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.requests import (
@@ -62,7 +62,7 @@ async def read_steps(
     client: AsyncStatehouse, agent_id: str, at: At | None, step_id: str
 ) -> ThreadSteps:
     """Read a thread. It ends with the step `step_id` if there is one, or else with its answer."""
-    page = await read(client, agent_id, at)
+    page = await read_page(client, agent_id, at)
     if page.framework != "langgraph":
         raise InvalidRequestError(
             f"words can be followed only in a LangGraph thread, and {agent_id!r} is not that"
@@ -141,7 +141,7 @@ async def _with_all_subgraphs(source: Source, page: Conversation) -> tuple[Conve
 
 async def _read_subgraph(source: Source, path: str) -> Conversation | None:
     with suppress(NotFoundError, TrimmedError):
-        return await read(
+        return await read_page(
             source.client, source.agent_id, source.commit_ts, path=path, with_abandoned=False
         )
     return None
