@@ -13,6 +13,7 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
+from statehouse._client.session.session import Session
 from statehouse._toolkit import calls as toolkit_calls
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
@@ -63,6 +64,25 @@ def test_the_learning_bot_is_traced_as_it_saw_things_itself(app):
     ]
     assert result.totals["customers_told"] == len(set(truth.told.values()))
     assert (result.unlinked, result.gaps) == ((), ())
+
+
+def test_a_further_reader_takes_few_requests(poisoned, monkeypatch):
+    requests, unary = [], Session.unary
+
+    def counted(*args, **options):
+        requests.append(args[1])
+        return unary(*args, **options)
+
+    monkeypatch.setattr(Session, "unary", counted)
+    trace(poisoned.client, WRONG, thread="ada")
+    before, readers = len(requests), [f"reader-{number}" for number in range(10)]
+    for name in readers:
+        poisoned.turn(name, read=["faq/limit"], say=f"{name}, it is 1000 dollars.")
+    requests.clear()
+    result = trace(poisoned.client, WRONG, thread="ada")
+    answers = {row.agent_id: row.answers[0].text for row in result.threads if row.answers}
+    assert [answers[name] for name in readers] == [f"{name}, it is {WRONG}." for name in readers]
+    assert len(requests) - before < 3 * len(readers)
 
 
 def test_only_writes_with_the_text_are_followed(poisoned, server):

@@ -11,10 +11,9 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from statehouse.conversations._decoding.source import QUERIES_MAX, Source
-from statehouse.conversations.model import Thread
 from statehouse.errors import (
     InvalidRequestError,
     PermissionDeniedError,
@@ -26,18 +25,26 @@ from statehouse.models.state import Get, Scan
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
 
+
+class _HasAgent(Protocol):
+    @property
+    def agent_id(self) -> str: ...
+
+
 Content = TypeVar("Content")
+AnyThread = TypeVar("AnyThread", bound=_HasAgent)
 
 
 async def read_together(
     client: AsyncStatehouse,
-    threads: Sequence[Thread],
-    read: Callable[[Source, Thread], Coroutine[Any, Any, Content]],
+    threads: Sequence[AnyThread],
+    read: Callable[[Source, AnyThread], Coroutine[Any, Any, Content]],
+    at: int | None = None,
 ) -> list[Content]:
-    """Return what `read` returns for each thread, all at the latest commit."""
+    """Return what `read` returns for each thread, all at one commit: by default the latest."""
     if not threads:
         return []
-    commit_ts = (await client.head()).commit_ts
+    commit_ts = (await client.head()).commit_ts if at is None else at
     readers = [
         _Reader(read(_SharingSource(client, thread.agent_id, commit_ts), thread))
         for thread in threads

@@ -24,17 +24,23 @@ async def last_removal(client: AsyncStatehouse, agent_id: str, at: int | None = 
 
 
 async def replay_generations(
-    client: AsyncStatehouse, agent_id: str, end_ts: int | None = None, **options: Any
+    client: AsyncStatehouse,
+    agent_id: str,
+    end_ts: int | None = None,
+    *,
+    was_never_removed: bool = False,
+    **options: Any,
 ) -> AsyncGenerator[ReplayEvent, None]:
     """Yield the events of all generations up to `end_ts`, the oldest generation first.
 
     Each is followed by the erasures between its removal and the next use of the id. A fork begins
-    with the events that it inherited. `options` are further arguments of `replay`.
+    with the events that it inherited. A caller who knows that the agent `was_never_removed` saves a
+    request. `options` are further arguments of `replay`.
     """
     from statehouse._toolkit.calls import replay_generation  # It loads gRPC.
 
     removals, at = [0], end_ts
-    while removed_at := await last_removal(client, agent_id, at):
+    while not was_never_removed and (removed_at := await last_removal(client, agent_id, at)):
         removals.append(removed_at)
         at = removed_at - 1
     # Two generations can have the same events, as when both are forks of one parent.
@@ -49,12 +55,23 @@ async def replay_generations(
 
 
 async def commits_by_generation(
-    client: AsyncStatehouse, agent_id: str, end_ts: int | None = None
+    client: AsyncStatehouse,
+    agent_id: str,
+    end_ts: int | None = None,
+    *,
+    was_never_removed: bool = False,
 ) -> list[list[ReplayEvent]]:
     """Return the commits of each generation of a thread, with their reads but without values."""
     generations: list[list[ReplayEvent]] = [[]]
     is_removed = False
-    replay = replay_generations(client, agent_id, end_ts, with_reads=True, preview_bytes=0)
+    replay = replay_generations(
+        client,
+        agent_id,
+        end_ts,
+        was_never_removed=was_never_removed,
+        with_reads=True,
+        preview_bytes=0,
+    )
     async with aclosing(replay) as events:
         async for event in events:
             if is_removed and _has_change(event, ErasureChange):

@@ -227,8 +227,15 @@ async def decode_keys(
     client: AsyncStatehouse,
     agent_id: str,
     commits: Mapping[int, Sequence[str]],
+    *,
+    latest: Source | None = None,
+    framework: str = "",
 ) -> dict[int, DecodedCommit]:
-    """Decode the commits that an integration made, given the keys that each wrote."""
+    """Decode the commits that an integration made, given the keys that each wrote.
+
+    A caller saves a request with each of these that it has: `latest`, the agent at the latest
+    commit, and `framework`, the one that its attributes named when these commits were made.
+    """
     decoded: dict[int, DecodedCommit] = {}
     for decoder in installed():
         owned_keys: dict[int, list[str]] = {}
@@ -243,9 +250,10 @@ async def decode_keys(
 
         # An application can use the same names for its keys, so check who wrote the agent. The
         # thread may have been deleted since, even by the first of these commits.
-        source = await _source(client, agent_id, None)
+        source = latest or await _source(client, agent_id, None)
         first, last = min(owned_keys), max(owned_keys)
-        if not await is_written_by(source, decoder, last, first, first - 1):
+        is_named = decoder.framework == framework
+        if not (is_named or await is_written_by(source, decoder, last, first, first - 1)):
             continue
 
         steps = await decoder.steps(source, owned_keys)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from itertools import groupby, islice
+from typing import TYPE_CHECKING, Final
 
 from statehouse._toolkit.progress import StageProgress
 from statehouse.conversations._attribution.attribution import written_by
+from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations.model import CALLING_THREAD
@@ -37,6 +39,9 @@ from statehouse.provenance._history.versions import (
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
+
+_THREADS_PER_BATCH: Final = 8
+"""More would save little, and all that a batch has read is in memory at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,20 +111,32 @@ class ThreadCache:
 
     async def generations(self, agent: Agent) -> list[ThreadHistory]:
         """Return the generations of a thread; none if the agent is not one, or may not be read."""
-        if not agent.agent_id:
-            return []
-        if agent in self._generations:
-            return self._generations[agent]
+        if agent not in self._generations:
+            await self.load([agent])
+        return self._generations.get(agent, [])
 
-        histories: list[ThreadHistory] = []
+    async def load(self, agents: Iterable[Agent]) -> None:
+        """Read the threads that are not cached yet, several in each request."""
+        missing = [agent for agent in dict.fromkeys(agents) if agent.agent_id and agent not in self]
+        for namespace, group in groupby(missing, lambda agent: agent.namespace):
+            client = self._client_for(namespace)
+            while batch := list(islice(group, _THREADS_PER_BATCH)):
+                found = await read_together(client, batch, self._read)
+                for agent, histories in zip(batch, found, strict=True):
+                    self._add(agent, histories)
+
+    async def _read(self, latest: Source, agent: Agent) -> list[ThreadHistory]:
         try:
-            histories = await read_generations(self._client, agent, self._end_ts)
+            return await read_generations(latest, agent, self._end_ts)
         except PermissionDeniedError:
             self._gaps.add("permissions")
         except TrimmedError:
             self._gaps.add("retention", agent.agent_id)
         except InvalidRequestError:
             pass  # The name came from a commit's metadata, and cannot be an agent's.
+        return []
+
+    def _add(self, agent: Agent, histories: list[ThreadHistory]) -> None:
         # If another task has cached this thread meanwhile, keep that copy and discard ours, because
         # turns are compared by identity.
         for history in self._generations.setdefault(agent, histories):
@@ -130,7 +147,6 @@ class ThreadCache:
         count = len(self._generations)
         total = self._expected_count if count <= self._expected_count else 0
         self._progress("reading threads", count, total)
-        return self._generations[agent]
 
     def expect(self, agents: Iterable[Agent]) -> None:
         """Announce the threads that will be read next, so that the progress has a total."""

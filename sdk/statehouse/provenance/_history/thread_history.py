@@ -15,6 +15,7 @@ from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations._base.recorded_requests import concerns_only_requests
+from statehouse.models import Lineage
 from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
 
@@ -23,29 +24,38 @@ if TYPE_CHECKING:
 
 
 class ThreadIdentity(NamedTuple):
-    """The framework's id for a thread, and the ids of its users."""
+    """The framework's id for a thread, the ids of its users, and that framework if it is known."""
 
     thread_id: str
     users: tuple[str, ...]
+    framework: str = ""
 
 
-async def read_generations(
-    client: AsyncStatehouse, agent: Agent, end_ts: int
-) -> list[ThreadHistory]:
-    """Return the generations of a thread, oldest first. There are none if it is not a thread."""
-    client = client.with_options(namespace=agent.namespace)
+async def read_generations(latest: Source, agent: Agent, end_ts: int) -> list[ThreadHistory]:
+    """Return the generations of a thread, oldest first. There are none if it is not a thread.
+
+    `latest` is the agent at the latest commit.
+    """
+    lineage = await latest.client.lineage(agent.agent_id)
+    generations = await commits_by_generation(
+        latest.client, agent.agent_id, end_ts, was_never_removed=not lineage.removed_at
+    )
     histories = []
-    for commits in await commits_by_generation(client, agent.agent_id, end_ts):
-        history = await _decode_generation(client, agent, commits)
+    for commits in generations:
+        history = await _decode_generation(latest, agent, commits, lineage)
         if history is not None:
             histories.append(history)
     return histories
 
 
 async def _decode_generation(
-    client: AsyncStatehouse, agent: Agent, events: Sequence[ReplayEvent]
+    latest: Source, agent: Agent, events: Sequence[ReplayEvent], lineage: Lineage
 ) -> ThreadHistory | None:
     """Return the thread that these commits make up, or None if they are not a thread's."""
+    if not _has_framework_keys(agent, events):
+        return None
+    client = latest.client
+    identity = await _last_identity(client, agent, events)
     keys_by_commit = {}
     losses = set()
     for event in events:
@@ -55,17 +65,17 @@ async def _decode_generation(
         if _shows_erasure(event):
             losses.add(Placeholder.of("erased"))
     try:
-        decoded = await decode_keys(client, agent.agent_id, keys_by_commit)
+        decoded = await decode_keys(
+            client, agent.agent_id, keys_by_commit, latest=latest, framework=identity.framework
+        )
     except TrimmedError:
         decoded = {}
         losses.add(Placeholder.of("trimmed"))
 
     # A thread that has lost all its values cannot be decoded, but still has a thread's keys. It
     # must be reported, because its customer may have been told.
-    if not decoded:
-        is_lost_thread = bool(losses) and _has_framework_keys(agent, events)
-        if not is_lost_thread:
-            return None
+    if not decoded and not losses:
+        return None
 
     steps_by_commit = {commit_ts: commit.steps for commit_ts, commit in decoded.items()}
     turns = split_into_turns(agent, events, steps_by_commit)
@@ -74,8 +84,6 @@ async def _decode_generation(
         for turn in turns:
             turn.records_reads = False
             turn.has_unknown_reads = True
-    identity = await _last_identity(client, agent, events)
-    lineage = await client.lineage(agent.agent_id)
     # The agent's ancestry describes this generation only if the fork is among its commits.
     fork = None
     if lineage.ancestry and lineage.ancestry[0].forked_at in keys_by_commit:
@@ -152,4 +160,4 @@ async def identify_thread(client: AsyncStatehouse, agent_id: str, at: int) -> Th
     except (NotFoundError, TrimmedError):
         return None
     users = users_of(labels.redacted().metadata)
-    return ThreadIdentity(thread_id=thread_id, users=tuple(user.id for user in users))
+    return ThreadIdentity(thread_id, tuple(user.id for user in users), framework)

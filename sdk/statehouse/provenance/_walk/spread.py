@@ -128,9 +128,9 @@ class SpreadSearch:
             self._cache.gaps.add("pending", version.name)
             return
         self.followed.add(version)
-        for reader in await self._cache.readers_of(version):
-            if not _can_pass_text_on(reader):
-                continue
+        readers = list(filter(_can_pass_text_on, await self._cache.readers_of(version)))
+        await _load_threads_of(self._cache, readers)
+        for reader in readers:
             written = versions_written_by(reader)
             await self._link_writes(written)
             for turn in await _turns_that_made(self._cache, reader, written):
@@ -186,15 +186,23 @@ class SpreadSearch:
 async def turns_behind(cache: TraceCache, commits: Iterable[ReplayEvent]) -> list[ThreadTurn]:
     """Return the turns that made these commits, without those that only maintain a memory."""
     turns = []
-    for commit in filter(_can_pass_text_on, commits):
+    readers = list(filter(_can_pass_text_on, commits))
+    await _load_threads_of(cache, readers)
+    for commit in readers:
         turns.extend(await _turns_that_made(cache, commit, versions_written_by(commit)))
     return turns
 
 
-async def _turns_that_made(
-    cache: TraceCache, commit: ReplayEvent, written: list[Read]
-) -> list[ThreadTurn]:
-    """Return the turns that made a commit, given the memories and other keys that it wrote."""
+async def _load_threads_of(cache: TraceCache, commits: Iterable[ReplayEvent]) -> None:
+    """Read the threads behind some commits together, which takes fewer requests."""
+    agents = []
+    for commit in commits:
+        agents += _possible_threads(commit, versions_written_by(commit))
+    await cache.threads.load(agents)
+
+
+def _possible_threads(commit: ReplayEvent, written: list[Read]) -> list[Agent]:
+    """Return the agents that may be the threads whose steps made a commit."""
     # A step's commit writes its thread's own keys, so the threads are among the agents in
     # which it changed anything else than a memory or a key of the application.
     candidates: list[Agent] = []
@@ -211,9 +219,15 @@ async def _turns_that_made(
         agent = Agent(operation.namespace, operation.agent_id)
         if version not in written and agent not in candidates:
             candidates.append(agent)
+    return candidates
 
+
+async def _turns_that_made(
+    cache: TraceCache, commit: ReplayEvent, written: list[Read]
+) -> list[ThreadTurn]:
+    """Return the turns that made a commit, given the memories and other keys that it wrote."""
     turns = []
-    for agent in candidates:
+    for agent in _possible_threads(commit, written):
         turn = await cache.threads.turn_at(agent, commit.commit_ts)
         if turn is not None:
             turns.append(turn)

@@ -66,6 +66,7 @@ class WordSearch:
             skipped = {agent for agent in hits.beyond_limit if agent not in cache.threads}
             agents = [agent for agent in hits.threads if agent not in skipped]
             cache.threads.expect(agents)
+            await cache.threads.load(agents)
             for agent in agents:
                 await self.add_thread(agent)
         return (len(self._threads), len(cache.matches)) != size_before
