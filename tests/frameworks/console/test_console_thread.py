@@ -25,7 +25,7 @@ from statehouse.console.nodes import Nodes
 from statehouse.console.pages import text_search
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import Console, RequestContext
-from statehouse.conversations import Source, find_threads
+from statehouse.conversations import find_threads
 from statehouse.conversations._threads import overview
 from statehouse.conversations._threads.text_search import (
     TextQuery,
@@ -491,10 +491,10 @@ def test_a_limited_user_sees_only_their_own_threads(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 def test_a_row_reads_no_more_of_a_long_thread_than_of_a_short_one(client, monkeypatch, durability):
-    graph, rows, read = graph_of(client), [], Source._read
+    graph, rows, read = graph_of(client), [], AsyncStatehouse.read
 
-    async def counting_read(self, queries, **options):
-        results = await read(self, queries, **options)
+    async def counting_read(self, *queries, **options):
+        results = await read(self, *queries, **options)
         rows.extend(len(result) if isinstance(result, list) else 1 for result in results)
         return results
 
@@ -504,11 +504,12 @@ def test_a_row_reads_no_more_of_a_long_thread_than_of_a_short_one(client, monkey
         say(graph, "t", "crash", durability)
         (thread,), at = find_threads(client), client.head().commit_ts
         rows.clear()
-        assert overview.title_of(client, thread, at).startswith("turn 0 ")
-        assert overview.stop_of(client, thread, at).errors == ("ConnectionError('crash')",)
+        (card,) = overview.inbox_cards(client, [thread], at)
+        assert card.title.startswith("turn 0 ")
+        assert card.stop.errors == ("ConnectionError('crash')",)
         return sum(rows)
 
-    monkeypatch.setattr(Source, "_read", counting_read)
+    monkeypatch.setattr(AsyncStatehouse, "read", counting_read)
     short = cost_after(range(12))
     # The number of chunks that hold the last steps varies with their boundaries.
     assert cost_after(range(12, 60)) < 2 * short

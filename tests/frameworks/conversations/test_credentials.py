@@ -201,7 +201,7 @@ def test_a_merge_shows_no_credential(client, statehouse_server, browser, capsys)
 def test_the_inbox_says_which_credentials_to_pass_again(client):
     run_graph(client)
     (thread,) = find_threads(client)
-    code = overview.stop_of(client, thread, client.head().commit_ts).code
+    code = overview.inbox_cards(client, [thread], client.head().commit_ts)[0].stop.code
     assert code.startswith("""# Add the run's credentials: {"api_key": "<redacted>"}\n""")
     assert code.count("api_key") == 1
 

@@ -192,9 +192,7 @@ def _show_list(settings: Settings, found: list[Thread]) -> None:
 def _show_inbox(settings: Settings, found: list[Thread]) -> None:
     at = settings.client.head().commit_ts
     documents, paragraphs = [], []
-    for thread in found:
-        title = overview.title_of(settings.client, thread, at)
-        stop = overview.stop_of(settings.client, thread, at)
+    for thread, title, stop in overview.inbox_cards(settings.client, found, at):
         details = {
             "fork_of": stop.fork_of or None,
             "questions": stop.questions,

@@ -5,12 +5,14 @@ Each function reads only one end of the thread, so its cost does not depend on t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import StoredAnswer, decoder_of
+from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
 from statehouse.conversations._threads.forking import ConversationFork
@@ -38,6 +40,9 @@ UNREADABLE: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 _LAST_STEPS: Final = 8
 """How many of a stopped thread's latest steps are read to find its questions and errors."""
 
+_CARDS_PER_BATCH: Final = 10
+"""How many threads share their requests. The state of each is in memory meanwhile."""
+
 
 @dataclass(frozen=True, slots=True)
 class StopDetails:
@@ -58,6 +63,14 @@ class StopDetails:
     fork_of: str = ""
 
 
+class InboxCard(NamedTuple):
+    """A stopped thread, with its title and its details. Both are empty if it cannot be read."""
+
+    thread: Thread
+    title: str
+    stop: StopDetails
+
+
 @for_both_clients
 async def title_of(client: AsyncStatehouse, thread: Thread, at: int) -> str:
     """Return the text of a thread's first user message, or "" if it has none that can be read."""
@@ -72,10 +85,13 @@ async def first_message(
     client: AsyncStatehouse, framework: str, agent_id: str, path: str, at: int
 ) -> str:
     """Return the title of a conversation that is given by its agent and path; see `title_of`."""
+    return await _first_message(Source(client, agent_id, at), framework, path)
+
+
+async def _first_message(source: Source, framework: str, path: str) -> str:
     decoder = decoder_of(framework)
     if decoder is None:
         return ""
-    source = Source(client=client, agent_id=agent_id, commit_ts=at)
     try:
         messages = await decoder.opening(source, path)
     except UNREADABLE:
@@ -164,12 +180,26 @@ async def find_stopped(client: AsyncStatehouse, /, *, limit: int, **filters: Any
 
 
 @for_both_clients
-async def stop_of(client: AsyncStatehouse, thread: Thread, at: int) -> StopDetails:
-    """Return why a thread is waiting or has failed. The result is empty if it cannot be read."""
+async def inbox_cards(
+    client: AsyncStatehouse, threads: Sequence[Thread], at: int
+) -> list[InboxCard]:
+    """Return why some threads are waiting or have failed. Several share each request."""
+    cards = []
+    for start in range(0, len(threads), _CARDS_PER_BATCH):
+        batch = threads[start : start + _CARDS_PER_BATCH]
+        cards += await read_together(client, batch, _inbox_card, at)
+    return cards
+
+
+async def _inbox_card(source: Source, thread: Thread) -> InboxCard:
+    title = await _first_message(source, thread.framework, path="")
+    return InboxCard(thread, title, await _stop_of(source, thread))
+
+
+async def _stop_of(source: Source, thread: Thread) -> StopDetails:
     decoder = decoder_of(thread.framework)
     if decoder is None:
         return StopDetails()
-    source = Source(client=client, agent_id=thread.agent_id, commit_ts=at)
     try:
         # Subgraphs are not read, because their errors and interrupts are also their callers'.
         last_page = await decoder.read(source, [""], "", _LAST_STEPS, None)

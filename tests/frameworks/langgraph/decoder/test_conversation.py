@@ -172,7 +172,7 @@ def title(client):
 
 def inbox_code(client):
     (thread,) = conversations.find_threads(client)
-    return overview.stop_of(client, thread, client.head().commit_ts).code
+    return overview.inbox_cards(client, [thread], client.head().commit_ts)[0].stop.code
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])

@@ -53,7 +53,7 @@ def say(graph, **options):
 
 def inbox_code(client, thread=None):
     thread = thread or conversations.find_threads(client)[0]
-    return overview.stop_of(client, thread, client.head().commit_ts).code
+    return overview.inbox_cards(client, [thread], client.head().commit_ts)[0].stop.code
 
 
 def fork_code(client, number):
@@ -246,7 +246,7 @@ def test_a_forks_answer_goes_only_to_the_question_of_its_step(statehouse):
 
 def stop(client):
     (thread,) = conversations.find_threads(client)
-    return overview.stop_of(client, thread, client.head().commit_ts)
+    return overview.inbox_cards(client, [thread], client.head().commit_ts)[0].stop
 
 
 def answers_in(details):

@@ -89,6 +89,23 @@ def test_an_export_and_a_search_share_their_requests_among_threads(ctl, client, 
     assert len(requests) < 30
 
 
+def test_the_inbox_shares_its_requests_among_threads(ctl, client, monkeypatch):
+    graph, names = graph_of(client, MessagesState, approve), [f"t{n}" for n in range(12)]
+    asked = {}
+    for name in names:
+        result = graph.invoke({"messages": [f"for {name}"]}, {"configurable": {"thread_id": name}})
+        asked[name] = result["__interrupt__"][0].id
+    requests, collect = [], Session.collect
+    monkeypatch.setattr(
+        Session, "collect", lambda *args, **options: requests.append(1) or collect(*args, **options)
+    )
+    cards = json.loads(ctl("threads", "--inbox", "-o", "json").out)
+    assert [(card["agent_id"], card["title"], card["questions"][0]["id"]) for card in cards] == [
+        (name, f"for {name}", asked[name]) for name in reversed(names)
+    ]
+    assert len(requests) < 5 * len(names)
+
+
 def inbox_code(ctl):
     (entry,) = json.loads(ctl("threads", "--inbox", "-o", "json").out)
     return entry["code"]

@@ -2,7 +2,7 @@
 
 import pytest
 from statehouse.conversations._attribution.causes import turn_inputs
-from statehouse.conversations._threads.overview import stop_of
+from statehouse.conversations._threads.overview import inbox_cards
 from statehouse.integrations.chat import Chat
 
 from statehouse import conversations, provenance
@@ -68,7 +68,7 @@ def response(name, approved=True):
 
 def waiting_for(client):
     threads = conversations.find_threads(client, status="waiting")
-    stops = [stop_of(client, thread, client.as_of(None).commit_ts) for thread in threads]
+    stops = [card.stop for card in inbox_cards(client, threads, client.head().commit_ts)]
     assert all(stop.questions for stop in stops)
     return [question.tool_calls[0].name for stop in stops for question in stop.questions]
 

@@ -4,9 +4,8 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from statehouse.conversations._decoding.decoders import StoredAnswer
-from statehouse.conversations._decoding.source import Source
 from statehouse.conversations.model import Interrupt
-from statehouse.integrations.langgraph._decoder.graph import GraphReader, Task
+from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph._decoder.steps import (
     CALL_PATH_PREFIX,
     NULL_TASK_ID,
@@ -15,12 +14,15 @@ from statehouse.integrations.langgraph._decoder.steps import (
 from statehouse.integrations.langgraph._format.layout import ERROR, INTERRUPT, RESUME, stop_of
 
 
-async def stored_answers(source: Source, paths: Sequence[str]) -> list[StoredAnswer]:
-    """Return the answers of unfinished tasks, given the main graph and the subgraphs they run."""
+async def stored_answers(
+    graphs: Sequence[tuple[GraphReader, Checkpoint | None]],
+) -> list[StoredAnswer]:
+    """Return the answers of unfinished tasks, in the main graph and the subgraphs they run.
+
+    Each graph comes with its latest checkpoint.
+    """
     tasks: list[list[Task]] = []
-    for path in paths:
-        reader = GraphReader(source, path)
-        head = await reader.latest(1)
+    for reader, head in graphs:
         if head is not None and not head.loss:
             (attempts,) = await reader.tasks([head])
             attempts = sorted(attempts, key=lambda task: (task.id, task.commit_ts))

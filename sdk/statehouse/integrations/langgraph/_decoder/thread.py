@@ -166,7 +166,9 @@ class LangGraphDecoder(Decoder):
             return ()
         transition = await read_tasks(reader, head)
         paths = await _subgraph_paths(source, [task_steps(transition)])
-        return await stored_answers(source, ["", *paths])
+        readers = [GraphReader(source, path) for path in paths]
+        subgraphs = [(subgraph, await subgraph.latest(1)) for subgraph in readers]
+        return await stored_answers([(reader, head), *subgraphs])
 
     async def leftovers(self, source: Source, step: Step) -> Leftovers | None:
         """Return the results that were committed before the checkpoint that started their tasks."""
