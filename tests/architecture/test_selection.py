@@ -1,5 +1,6 @@
 """A renamed file must not silently drop out of a set of tests."""
 
+import re
 import subprocess
 import sys
 
@@ -38,6 +39,12 @@ def test_only_files_that_pytest_collects_define_tests():
         lines = path.read_text("utf-8").splitlines()
         has_tests = any(line.startswith(("def test_", "async def test_")) for line in lines)
         assert not has_tests, f"{path} never runs: name it test_*.py"
+
+
+def test_only_test_files_apply_the_serial_marker():
+    """.ci/run finds the serial tests by searching their files for the marker."""
+    others = [path for path in TESTS.rglob("*.py") if not path.match("test_*.py")]
+    assert [path for path in others if re.search(r"mark\.serial", path.read_text("utf-8"))] == []
 
 
 def test_conformance_rejects_an_unknown_name_among_known_ones():
