@@ -221,6 +221,7 @@ def test_named_memories_and_a_clean_check_do_not_hide_a_mistyped_filter(ctl, cli
     assert threads_in(client) == ["t"]
 
 
+@pytest.mark.extended
 def test_a_customer_without_threads_can_be_forgotten(ctl, client):
     StatehouseStore(client).put(("memories", "u1"), "note", {"text": "ada@example.com"})
     for _ in range(2):
@@ -266,6 +267,7 @@ def test_the_namespace_of_all_customers_is_not_erased_with_one_of_them(client):
     assert client.list_keys("store/memories") == ["u1/:note", "u2/:note"]
 
 
+@pytest.mark.extended
 def test_memories_are_proposed_and_erased_only_by_name(ctl, client):
     chat(client, "t", "u1", elsewhere="tip")
     store = StatehouseStore(client)
@@ -290,6 +292,7 @@ def test_memories_are_proposed_and_erased_only_by_name(ctl, client):
     assert store.get(("tips",), "tip")
 
 
+@pytest.mark.extended
 def test_the_threads_that_wrote_the_memories_are_proposed_until_they_are_decided(ctl, client):
     chat(client, "unnamed", "u1", elsewhere="tip", is_named=False)
     for _ in range(2):
@@ -300,6 +303,7 @@ def test_the_threads_that_wrote_the_memories_are_proposed_until_they_are_decided
     assert "hello" not in history_of(client)
 
 
+@pytest.mark.extended
 def test_earlier_generations_of_an_id_are_followed(client):
     for number in range(3):
         with Chat("t", client, metadata={"user_id": "u1"}).step() as step:
@@ -317,6 +321,7 @@ def test_earlier_generations_of_an_id_are_followed(client):
     ]
 
 
+@pytest.mark.extended
 def test_a_terminal_asks_about_each_proposal(ctl, client, monkeypatch):
     chat(client, "t", "u1", elsewhere="tip")
     chat(client, "unnamed", "u1", is_named=False)
@@ -352,6 +357,7 @@ def test_deleted_threads_are_erased_and_those_of_similar_ids_are_not(client):
     assert client.list_keys("store/memories") == ["U1/:note", "u10/:note", "xu1/:note"]
 
 
+@pytest.mark.extended
 def test_only_the_user_matches_past_values(ctl, client):
     for name, plans in (("upgraded", ["free", "pro"]), ("free", ["free"]), ("deleted", ["free"])):
         for plan in plans:
@@ -383,6 +389,7 @@ def test_a_thread_is_shared_under_the_name_that_only_the_writer_knew(client, mon
     assert names(plan, "shared") == ["chat/t"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("condition", ["user_id=bob", "user_id=ada", "langfuse_user_id=ada"])
 def test_a_thread_with_ids_under_two_names_is_shared(ctl, client, condition):
     talk(client, "t", {"langfuse_user_id": "ada"}, {"user_id": "bob"})
@@ -390,6 +397,7 @@ def test_a_thread_with_ids_under_two_names_is_shared(ctl, client, condition):
     assert names(ctl("user_id=bob", "langfuse_user_id=ada", *JSON), "erased") == ["t"]
 
 
+@pytest.mark.extended
 def test_the_writers_name_for_the_user_selects_too(client, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("STATEHOUSE_USER_METADATA", "customer")
@@ -402,6 +410,7 @@ def test_the_writers_name_for_the_user_selects_too(client, monkeypatch):
         assert (names(plan, "selected"), names(plan, "shared")) == (["deleted"], ["shared"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["user_id", "ticket"])
 def test_deleted_threads_are_found_by_a_long_id(client, name):
     for thread, value in (("mine", "é" * 200), ("other", "é" * 200 + "0")):
@@ -461,6 +470,7 @@ def test_a_thread_is_found_under_any_of_the_names_for_a_user(client):
     assert names(plan_of(client, "ticket=7"), "selected") == ["by-ticket"]
 
 
+@pytest.mark.extended
 def test_other_filters_match_only_the_latest_run_of_a_graph(client):
     for thread in ("upgraded", "upgraded and deleted"):
         talk(client, thread, {"user_id": "u1", "plan": "free"}, {"plan": "pro"}, {})
@@ -475,6 +485,7 @@ def test_other_filters_match_only_the_latest_run_of_a_graph(client):
     assert names(plan_of(client, "user_id=u1", "plan=free"), "proposed") == ["upgraded"]
 
 
+@pytest.mark.extended
 def test_generations_before_a_fork_with_the_same_id_are_followed(client):
     talk(client, "origin", {})
     for number in range(3):
@@ -498,6 +509,7 @@ def test_the_write_of_a_subagent_is_its_callers_too(client):
     assert names(plan, "proposed") == ["t"]
 
 
+@pytest.mark.extended
 def test_a_checked_user_id_enters_no_hash(ctl, client, url, capsys):
     talk(client, "t", {"user_id": EMAIL})
     head, command = client.head().commit_ts, (f"user_id={EMAIL}", f"--check={EMAIL.upper()}", *JSON)
@@ -532,6 +544,7 @@ def test_only_known_types_count_as_searched(client, kind):
     ]
 
 
+@pytest.mark.extended
 def test_the_check_lists_where_a_text_remains_and_stores_it_nowhere(ctl, client):
     chat(client, "t", "u1", EMAIL)
     chat(client, "colleague", "u2", f"Ask {EMAIL.upper()}")
@@ -574,6 +587,7 @@ def test_a_check_that_meets_encrypted_threads_names_them_until_they_are_accepted
     assert acceptances_in(client) == ["request 4711 (accepted without examination: unsearched=1)"]
 
 
+@pytest.mark.extended
 def test_threads_without_a_user_fail_the_request_until_as_many_are_accepted(
     ctl, client, url, capsys
 ):
@@ -685,6 +699,7 @@ def test_a_new_thread_with_the_same_id_does_not_restore_a_lost_link(client, remo
     assert [(gap.kind, gap.names) for gap in plan_of(client, "user_id=u1").gaps] == lost
 
 
+@pytest.mark.extended
 def test_a_deleted_thread_without_a_user_is_counted_after_its_id_is_reused(ctl, client):
     talk(client, "t", {"user_id": "u1"})
     talk(client, "reused", {})
@@ -784,6 +799,7 @@ def test_the_console_finds_what_was_written_since_its_preview(url, client):
         assert "found in 3 place(s)" in text_of(submit(browser, form, **fields).text)
 
 
+@pytest.mark.extended
 def test_the_thread_is_erased_before_the_memories_that_its_run_could_write_again(client):
     chat(client, "t", "u1")
     forget_now(client)
@@ -791,6 +807,7 @@ def test_the_thread_is_erased_before_the_memories_that_its_run_could_write_again
     assert kinds[:2] == ["thread", "memory"]
 
 
+@pytest.mark.extended
 def test_a_customer_whose_only_thread_is_shared_and_kept_was_found(ctl, client):
     talk(client, "t", {"user_id": "u1"}, {"user_id": "u2"})
     talk(client, "anonymous", {})
@@ -944,6 +961,7 @@ def test_a_repeated_request_finishes_after_an_interruption_at_any_commit(client,
     assert names(forget_now(scoped), "proposed") == ["tips/from-fork"]
 
 
+@pytest.mark.extended
 def test_shared_threads_and_other_users_forks_are_kept_unless_included(ctl, client):
     for thread, user in (("own", "u1"), ("group", "u1"), ("group", "u2"), ("template", "u1")):
         chat(client, thread, user)
@@ -988,6 +1006,7 @@ def test_a_write_during_the_erasure_is_not_reported_as_erased(client):
     assert names(report, "selected") == ["memories/u1"]
 
 
+@pytest.mark.extended
 def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_proposed(client):
     client.put("origin", "key", "value")
     client.fork("origin", "t")

@@ -43,7 +43,6 @@ def names(items):
     return [item.name for item in items]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_thread", [False, True])
 @pytest.mark.parametrize("has_memory", [False, True])
 @pytest.mark.parametrize("option", ["--memories", "--erase"])
@@ -61,7 +60,6 @@ def test_one_command_forgets_every_customer_twice(client, capsys, has_thread, ha
     assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 2)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["memoris/user-u1", "memories/archive/user-u1"])
 def test_a_name_without_a_parent_is_a_problem_but_the_threads_are_erased(client, capsys, name):
     say(client, "t", EMAIL, user_id="u1")
@@ -73,7 +71,6 @@ def test_a_name_without_a_parent_is_a_problem_but_the_threads_are_erased(client,
     assert json.loads(capsys.readouterr().out)["problems"] == list(raised.value.report.problems)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["memoris/u1", "memories/archive/u1", "memoris/u1/notes"])
 def test_a_typo_beside_the_customers_id_hides_no_memory(client, name):
     remember(client, ("memories", "u1"), EMAIL)
@@ -82,7 +79,6 @@ def test_a_typo_beside_the_customers_id_hides_no_memory(client, name):
     assert names(raised.value.report.proposed) == ["memories/u1/note"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("argument", ["memories", "erase"])
 def test_an_organization_or_a_category_without_memories_is_no_typo(client, argument):
     say(client, "t", EMAIL, user_id="u1")
@@ -97,7 +93,6 @@ def test_the_report_lists_the_memories_that_have_no_writer(client):
     assert forget(client, **U1).unlinked == ("profile_u1/note",)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["u1/notes", "users/u1/notes", "users/user-u1", ("chat_u1",)])
 def test_a_customer_without_memories_is_forgotten_in_other_layouts(client, name):
     remember(client, ("users", "u2", "notes"), "deleted")
@@ -132,7 +127,6 @@ def test_the_other_accounts_of_an_organization_keep_their_memories(client, name)
     assert ("own note" in history) == (name != "acme/7")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_memory", [False, True])
 def test_a_namespace_that_spells_the_id_differently_is_erased_once_accepted(client, has_memory):
     remember(client, ("memories", "user-u2"), "stays")
@@ -234,7 +228,6 @@ def test_a_bad_argument_erases_nothing(client, mistake):
     assert history_of(client) == before
 
 
-@pytest.mark.all_frameworks
 def test_the_fastapi_guide_deletes_accounts_with_and_without_memories(client):
     from fastapi.testclient import TestClient
 
@@ -263,7 +256,7 @@ def test_the_fastapi_guide_deletes_accounts_with_and_without_memories(client):
 
 
 # A member that returns takes ten seconds to clear its disk.
-@pytest.mark.parametrize("returns", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("returns", [False, True])
 def test_a_customer_is_not_forgotten_while_a_member_that_is_down_has_their_data(returns):
     with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=60) as client:
         say(client, "ticket", "I am Ada.", user_id="u1")

@@ -30,7 +30,6 @@ async def test_repeat_finishes_a_rollback_that_has_made_the_next_turn_fail():
     assert repeat.has_succeeded  # The explorer has checked that the run is gone then.
 
 
-@pytest.mark.extended
 async def test_branch_beside_retention_keeps_a_delta_thread():
     edit = Procedure(Thread, Thread.edit, [Thread.retention], {"graph": "snapshots"})
     async with exploring(edit) as explorer:

@@ -207,6 +207,7 @@ def test_calls_outside_a_run_need_their_parent(client, how):
     assert saver.get_tuple(config).pending_writes == [("task", "messages", "Hello")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("how", REMOVALS)
 def test_a_run_that_starts_from_an_erased_checkpoint_writes_nothing(client, how, durability):
@@ -221,6 +222,7 @@ def test_a_run_that_starts_from_an_erased_checkpoint_writes_nothing(client, how,
     assert bot.later_commits() == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_own_saver", [False, True])
 @pytest.mark.parametrize(
     ("durability", "is_async"), [("sync", False), ("async", True), ("exit", False)]
@@ -335,6 +337,7 @@ def test_a_run_goes_on_after_an_overlapping_turn_has_pruned_its_parent(client, d
     assert bot.texts() == ["Hello", "You said Hello", "First", "You said Hello"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["delta", "transcript"])
 def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, channel):
     bot = Bot(client, channel)
@@ -353,6 +356,7 @@ def test_a_run_that_needs_its_pruned_parent_leaves_the_thread_readable(client, c
     assert bot.texts() == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["delete", "forget"])
 async def test_retention_does_not_blur_a_deletion_and_an_erasure(tmp_path, monkeypatch, how):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)

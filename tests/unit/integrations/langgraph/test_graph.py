@@ -84,6 +84,7 @@ def stored(graph):
     return list(map(described, graph.get_state_history(CONFIG))), items
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_async", [False, True], ids=["invoke", "ainvoke"])
 def test_history_and_memories_equal_those_of_langgraph(statehouse, build, is_async):
     expected = build(InMemorySaver(), InMemoryStore())

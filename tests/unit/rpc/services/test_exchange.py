@@ -132,7 +132,6 @@ def test_each_call_gets_a_reply_with_its_id(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @over_both_transports
 @pytest.mark.parametrize("is_confirmed", [True, False])
 @pytest.mark.parametrize("fields", [{}, {"at": {"label": "absent"}}], ids=["result", "error"])
@@ -248,7 +247,6 @@ def test_short_range_reads_equal_their_streams(tmp_path, monkeypatch, fields):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "limit",
     [
@@ -438,7 +436,6 @@ def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 @over_both_transports
 def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
@@ -511,7 +508,6 @@ def test_malformed_call_does_not_affect_others(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @over_both_transports
 def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
@@ -610,7 +606,6 @@ def test_disconnected_client_leaks_nothing(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @over_both_transports
 def test_commits_that_fail_after_a_disconnect_release_their_memory_budget(tmp_path):
     """Otherwise reads block indefinitely once enough clients have disconnected."""
@@ -682,7 +677,6 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
     run(scenario)
 
 
-@pytest.mark.extended
 @over_both_transports
 def test_large_replies_are_split_across_messages(tmp_path):
     async def scenario():
@@ -722,7 +716,6 @@ def test_commit_replies_with_many_versions_are_split(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_commit_replies_with_long_keys_are_split(tmp_path):
     """Together they are larger than any message may be."""
 
@@ -813,7 +806,6 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.linux
 @over_both_transports
 def test_idle_stream_does_not_retain_its_last_message(tmp_path):

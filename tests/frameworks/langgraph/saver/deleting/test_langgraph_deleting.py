@@ -128,7 +128,6 @@ def test_a_cycle_of_parents_ends_the_delta_history(saver):
     assert history == {"log": {"writes": []}}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 @pytest.mark.parametrize("make", [two_steps, with_deltas, chat])
 def test_erasing_any_one_key_gives_the_same_state_or_a_typed_error(client, saver, make, durability):

@@ -271,7 +271,6 @@ def test_a_deletion_gives_up_beside_a_thread_that_never_pauses(url, client):
     assert list(StatehouseSaver(client).list(THREAD)) == before
 
 
-@pytest.mark.extended
 def test_the_changelog_recovers_a_thread_that_an_earlier_release_broke(client, capsys):
     graph = two_deltas(StatehouseSaver(client))
     for thread in ("t", "healthy"):
@@ -334,7 +333,6 @@ def test_an_erasing_delete_spares_the_next_conversation_and_its_copies(client, h
     assert not is_in_history(client, "secret")
 
 
-@pytest.mark.extended
 def test_deleting_a_thread_with_other_keys_leaves_a_whole_conversation_or_none(client, monkeypatch):
     monkeypatch.setattr(deletion, "OPERATIONS_MAX", 3)
     outcomes = set()

@@ -10,13 +10,6 @@ from tests.frameworks.races.node import Node
 from tests.helpers.seeds import seeds_of
 
 
-def seeds(name, *, fresh, core):
-    """Only the first few are core tests."""
-    values = seeds_of(name, fresh=fresh)
-    others = [pytest.param(seed, marks=pytest.mark.extended) for seed in values[core:]]
-    return [*values[:core], *others]
-
-
 @pytest.fixture
 def blocking_stacks():
     """Replaces the search for blocking calls, which would slow down hundreds of runs."""
@@ -30,11 +23,11 @@ async def history(tmp_path, seed):
         print(*history.log, sep="\n")  # pytest shows it after a failure.
 
 
-@pytest.mark.parametrize("seed", seeds("test_last_runs_never_happened", fresh=20, core=2))
+@pytest.mark.parametrize("seed", seeds_of("test_last_runs_never_happened", fresh=20))
 async def test_last_runs_never_happened(history):
     await history.roll_back_last_runs()
 
 
-@pytest.mark.parametrize("seed", seeds("test_earlier_runs_are_only_pruned", fresh=5, core=0))
+@pytest.mark.parametrize("seed", seeds_of("test_earlier_runs_are_only_pruned", fresh=5))
 async def test_earlier_runs_are_only_pruned(history):
     await history.delete_earlier_runs()

@@ -701,7 +701,6 @@ def test_a_run_that_outlives_a_recovery_reuses_no_chunk_of_the_old_cluster(tmp_p
             assert graph_of(saver, list).get_state(THREAD).values == state
 
 
-@pytest.mark.extended
 def test_a_restored_cluster_that_reuses_commit_numbers_is_not_mistaken(tmp_path):
     def put(saver, text):
         first = saver.put(THREAD, checkpoint_of("0", {"notes": [text]}), {}, {})

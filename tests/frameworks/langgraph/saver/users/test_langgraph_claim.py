@@ -151,7 +151,6 @@ def her_thread_of_another_framework(_saver, client):
     client.set_attributes("t", {"framework": "pydantic-ai", "user_id": "ada"})
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "prepare",
     [
@@ -222,7 +221,6 @@ def interrupt_that_overtook_the_first_checkpoint(saver, _client):
     saver.put_writes(config, [("__interrupt__", "Refund?")], "task")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "prepare",
     [
@@ -244,7 +242,6 @@ def test_a_user_may_claim_an_unused_name_or_her_own_thread(statehouse, prepare):
                 assert say(owner, "ada")["messages"][-1].text == "Noted."
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("user_id", [7, UUID(int=7), "u" * 2000], ids=["int", "uuid", "long"])
 @pytest.mark.parametrize("thread_id", ["t", "store/memories", "a\0b"])
 def test_ids_are_compared_as_the_saver_stores_them(statehouse, user_id, thread_id):
@@ -257,7 +254,6 @@ def test_ids_are_compared_as_the_saver_stores_them(statehouse, user_id, thread_i
             pass
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("user_id", [None, "", True, "ada\0"])
 def test_a_missing_login_does_not_turn_the_check_off(statehouse, user_id):
     saver = StatehouseSaver(statehouse)
@@ -282,7 +278,6 @@ def is_taken_by_another(client):
     say(StatehouseSaver(client), "bob")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("enter", [enter_blocking, enter_with_asyncio])
 @pytest.mark.parametrize(
     ("is_hers", "interfere", "error"),

@@ -121,7 +121,6 @@ async def test_other_writes_keep_their_own_commit(client, saver, parent, writes,
     assert {channel: value for _, channel, value in pending_writes} == dict(writes)
 
 
-@pytest.mark.extended
 async def test_results_beyond_the_limits_of_a_transaction_are_all_stored(saver, parent):
     small = [put_writes(saver, parent, f"small{number}") for number in range(1100)]
     large = [put_writes(saver, parent, number, [("log", b"x" * 200_000)]) for number in range(20)]
