@@ -206,3 +206,9 @@ def test_the_output_has_the_claims_subject_and_the_step_after_the_last_question(
     out = ctl("trace", "ada", *TEXT, f"--verdict={source}=yes").out
     assert "questions:" not in out
     assert "--dry-run" in out
+
+
+def test_an_origin_after_one_unchecked_sentence_says_so_in_the_singular(app, ctl):
+    app.turn("eve", "Dogs sail free.", write={"notes/eve": "A dog has no fare."})
+    out = ctl("trace", "notes/eve", "--text", "no fare").out
+    assert "perhaps reworded from an unchecked sentence\n" in out

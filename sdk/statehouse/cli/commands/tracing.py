@@ -315,7 +315,7 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
         yield "When you have finished, preview the repair, with the same START and --text:"
         options = ["--text", "WORDS", "--statement", "RIGHT FACT", "--dry-run"]
         yield "  " + suggestions.command("memory repair", "START", options=options)
-        yield "An assistant should stop there, and show the origin and the preview to a person."
+        yield "A coding assistant should stop there, and show the origin and preview to a person."
 
 
 def _doubtful_rejection_lines(trace: Trace) -> Iterator[str]:
@@ -393,8 +393,10 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     elif origin.kind == "model" and origin.reads:
         yield "origin: a model, or the application's code, made it up; it may have misread a memory"
     elif origin.unchecked:
-        sources = counted(origin.unchecked, "unchecked sentence")
-        yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"
+        sources = "an unchecked sentence"
+        if origin.unchecked > 1:
+            sources = f"one of {origin.unchecked:,} unchecked sentences"
+        yield f"origin: unknown; it first appears here, perhaps reworded from {sources}"
     else:
         yield f"origin: {_ORIGINS[origin.kind]}"
     yield f"  {'  '.join(parts)}"
