@@ -23,8 +23,6 @@ from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse import AsyncStatehouse
 
 WRAPPERS = ["encrypted", "compacting", "encrypted compacting"]
-CHECKS_KEYS = hasattr(SQLiteSession, "_validatable_pop")
-"""Before 0.30, the SDK checks the key of a pop only for its own class."""
 
 
 @pytest.fixture
@@ -86,7 +84,7 @@ class Application(Model):
                 await self.session.run_compaction({"force": True, "compaction_mode": "input"})
             case "pop":
                 return await self.session.pop_item()
-            case "pop with the wrong key" if "encrypted" in self.wrappers and CHECKS_KEYS:
+            case "pop with the wrong key" if "encrypted" in self.wrappers:
                 try:
                     return await self.wrapped("wrong key").pop_item()
                 except InvalidToken:
@@ -111,7 +109,6 @@ async def test_a_wrapped_session_matches_the_sqlite_session(client, wrappers, li
     theirs.stored.close()
 
 
-@pytest.mark.skipif(not CHECKS_KEYS, reason="a later SDK checks")
 async def test_a_pop_with_the_wrong_key_erases_nothing(client):
     application = Application(StatehouseSession("s", client, erase_on_delete=True), "encrypted")
     await application.step("turn")
