@@ -25,7 +25,7 @@ from statehouse.integrations.langgraph._saver.writing import current
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.mcp_server.memory import Memory
 
-from statehouse import AsyncStatehouse, Statehouse
+from statehouse import AsyncStatehouse, Statehouse, forgetting
 from tests.frameworks.releases import upgrade_run
 from tests.frameworks.support import conversation_data as data
 from tests.frameworks.support import session_data
@@ -34,6 +34,8 @@ from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
 MEMORIES = ("memories", "ada")
+ACME_USER = {"tenant": "acme", "user_id": "7"}
+GLOBEX_USER = {"tenant": "globex", "user_id": "7"}
 LONG_NAME = "a long name " * 100
 LARGE_MESSAGE = "a pasted document " * 70_000
 NOTES = upgrade_run.CALLS_PER_SNAPSHOT + 3
@@ -110,17 +112,33 @@ def write_runs(client):
     graph.invoke({"messages": ["hello"]}, data.config("context"), context={"user_id": "cy"})
 
 
-def write_tenants(client):
-    """User 7's memory outlives its thread, and `shared` has its tenant and users from contexts."""
-
+def write_memory_without_thread(client, folder):
     def note(state):
-        get_store().put(("notes", "7"), "home", {"text": state["messages"][-1].text})
+        get_store().put(folder, "home", {"text": state["messages"][-1].text})
 
     saver = StatehouseSaver(client, erase_on_delete=True)
     builder = StateGraph(MessagesState).add_node(note).add_edge(START, "note")
-    config = data.config("gone") | {"metadata": {"tenant": "acme", "user_id": "7"}}
+    config = data.config("gone") | {"metadata": ACME_USER}
     builder.compile(saver, store=StatehouseStore(client)).invoke({"messages": ["Oslo"]}, config)
     saver.delete_thread("gone")
+
+
+def forget_acme_user(client):
+    return forgetting.forget(client, metadata=ACME_USER, memories=["notes/acme/7"], reason="asked")
+
+
+def write_namesakes(client):
+    """Only the erasure still shows that acme had a user 7 too."""
+    write_memory_without_thread(client, ("notes", "acme", "7"))
+    config = data.config("namesake") | {"metadata": GLOBEX_USER}
+    data.chat_graph(StatehouseSaver(client)).invoke({"messages": ["hi"]}, config)
+    forget_acme_user(client)
+
+
+def write_tenants(client):
+    """User 7's memory outlives its thread, and `shared` has its tenant and users from contexts."""
+    write_memory_without_thread(client, ("notes", "7"))
+    saver = StatehouseSaver(client)
     for user in ("cy", "di"):
         context = {"tenant": "acme", "user_id": user}
         data.chat_graph(saver).invoke({"messages": ["hi"]}, data.config("shared"), context=context)
@@ -254,6 +272,7 @@ def write(url, now):
         ("langgraph", write_langgraph),
         ("runs", write_runs),
         ("tenants", write_tenants),
+        ("namesakes", write_namesakes),
         ("steps", write_overtaken_step),
         ("requests", write_requests),
         ("deepagents", write_deep_agent),

@@ -205,12 +205,17 @@ since_0_17_0 = pytest.mark.parametrize("url", frozen.releases_since("0.17.0"), i
 @since_0_17_0
 def test_memories_and_threads_keep_their_tenants(url):
     with Statehouse(url, "tenants") as client:
-        namesake = {"tenant": "globex", "user_id": "7"}
-        (memory,) = forgetting.forget(client, metadata=namesake, dry_run=True).proposed
+        (memory,) = forgetting.forget(client, metadata=threads.GLOBEX_USER, dry_run=True).proposed
         assert (memory.name, memory.other_writers) == ("notes/7/home", ("tenant=acme",))
         second_user = {"tenant": "acme", "user_id": "di"}
         (thread,) = forgetting.forget(client, metadata=second_user, dry_run=True).shared
         assert thread.name == "shared"
+
+
+@since_0_17_0
+def test_a_request_can_be_repeated_although_only_a_namesake_is_left(url):
+    with Statehouse(url, "namesakes") as client:
+        assert threads.forget_acme_user(client).problems == ()
 
 
 @since_0_17_0
