@@ -10,7 +10,7 @@ import pytest
 
 from scripts.bench import cli, excerpts, pages, tables
 from scripts.bench.errors import SaturatedError
-from scripts.bench.results import BUSY, MACHINE_STATE, Report, Row, Target
+from scripts.bench.results import BUSY, MACHINE_STATE, RELEASE, Report, Row, Target
 from scripts.bench.run import ROOT, Run
 
 COMMITS_ROW = Row(
@@ -194,6 +194,15 @@ def test_the_docs_match_the_saved_results():
     assert list(pages.outdated(ROOT)) == [], "run scripts/bench.py --render"
 
 
+def test_all_saved_results_are_of_one_release():
+    """The methodology names that release. Measure a section again, or delete it with its table."""
+    releases = {
+        section: report.environment[RELEASE]
+        for section, report in pages.saved_reports(ROOT).items()
+    }
+    assert len(set(releases.values())) == 1, releases
+
+
 def test_the_performance_page_has_every_comparison():
     page = (ROOT / "docs" / "performance.md").read_text("utf-8")
     shown = {name for block in pages.BLOCK.finditer(page) for name in block[2].split()}
@@ -203,6 +212,7 @@ def test_the_performance_page_has_every_comparison():
         if any(row.peers for row in report.rows)
     }
     assert compared <= shown
+    assert ": not measured." not in page
 
 
 def test_no_pattern_of_the_excerpts_is_out_of_date():
