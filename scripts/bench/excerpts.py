@@ -29,6 +29,7 @@ GRIDS: Final = {
     "saturation": "Recorded turns, .*: (latency, .*|leader CPU|throughput)",
     "rewording": ".*: (traces that .*|.* named|named .*|decisions.*|.*changes.*|.* to read.*)",
     "real_model": ".*",
+    "trace": ".*: (?!client CPU|node CPU).*",
 }
 """The rows that repeat the same measurements for several cases, and get a column for each case."""
 RATIOS: Final = {

@@ -80,7 +80,7 @@ async def select(session: Session, request: state.ScanRequest) -> state.ScanResp
     for other in others:
         response.MergeFrom(other)
     if not response.HasField("selected"):
-        raise too_old_to("search for this client")
+        raise too_old_to("serve a search, a query or a dump")
     return response
 
 
