@@ -19,7 +19,7 @@ async function codeOf(client: Statehouse, statements: string[]): Promise<string>
   const program = `
 import sys
 from statehouse import Statehouse, conversations
-from statehouse.conversations._threads.overview import stop_of
+from statehouse.conversations._threads.overview import inbox_cards
 with Statehouse(sys.argv[1], namespace=sys.argv[2]) as db:
     ${statements.join("\n    ")}`;
   return python(program, gateway.directory, client.namespace);
@@ -27,7 +27,8 @@ with Statehouse(sys.argv[1], namespace=sys.argv[2]) as db:
 
 const inboxCode = (client: Statehouse) =>
   codeOf(client, [
-    "print(stop_of(db, conversations.find_threads(db)[0], db.head().commit_ts).code)",
+    "card = inbox_cards(db, conversations.find_threads(db), db.head().commit_ts)[0]",
+    "print(card.stop.code)",
   ]);
 
 const forkCode = (client: Statehouse, step = -1) =>
