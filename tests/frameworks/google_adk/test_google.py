@@ -12,7 +12,7 @@ from google.adk.errors.session_not_found_error import SessionNotFoundError
 from google.adk.events.event import Event
 from google.adk.events.event_actions import EventActions
 from google.adk.sessions import DatabaseSessionService, Session
-from google.adk.sessions.base_session_service import GetSessionConfig
+from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsConfig
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
 from pydantic import BaseModel
@@ -279,6 +279,34 @@ def test_listing_spans_several_reads(statehouse):
                         tx.write(f"google-adk/a/u{user}/{number}", "session", 1.0 + number)
             response = await StatehouseSessionService(client).list_sessions(app_name="a")
             assert len({(session.user_id, session.id) for session in response.sessions}) == 700
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("user_id", [None, "a", "nobody"])
+@pytest.mark.parametrize("size", [None, 1, 4, 6])
+def test_pages_of_sessions_equal_those_of_sqlite(statehouse, tmp_path, user_id, size):
+    async def pages_of(service):
+        for number in range(12):
+            names = {"user_id": "ab"[number % 2], "session_id": f"s{number}"}
+            session = await service.create_session(app_name="app", **names)
+            await service.append_event(session, Event(author="user", timestamp=4e9 + number % 5))
+        pages, token = [], None
+        while token or not pages:
+            config = size and ListSessionsConfig(page_size=size, page_token=token)
+            listing = service.list_sessions_advanced(app_name="app", user_id=user_id, config=config)
+            page = await listing
+            token = page.next_page_token
+            pages.append((list(map(plain, page.sessions)), token))
+        config = ListSessionsConfig(page_token="cut off")
+        with pytest.raises(ValueError, match="token"):
+            await service.list_sessions_advanced(app_name="app", config=config)
+        return pages
+
+    async def run():
+        async with AsyncStatehouse() as client:
+            ours = await pages_of(StatehouseSessionService(client))
+        assert ours == await pages_of(SqliteSessionService(str(tmp_path / "sessions.db")))
 
     asyncio.run(run())
 

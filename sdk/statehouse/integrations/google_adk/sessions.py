@@ -181,8 +181,34 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         sessions: list[Session] = []
         for start in range(0, len(names), _LIST_BATCH_SIZE):
             sessions += await self._read_sessions(app_name, names[start : start + _LIST_BATCH_SIZE])
-        sessions.sort(key=lambda session: (session.last_update_time, session.user_id, session.id))
-        return ListSessionsResponse(sessions=sessions)
+        return ListSessionsResponse(sessions=sorted(sessions, key=_position))
+
+    async def list_sessions_advanced(
+        self, *, app_name: str, user_id: str | None = None, config: Any = None
+    ) -> ListSessionsResponse:
+        """List sessions in pages, the most recently updated first. It needs google-adk 2.18.
+
+        Each page reads all the sessions that `list_sessions` would return.
+
+        Args:
+            app_name: The application.
+            user_id: Defaults to all users.
+            config: ADK's `ListSessionsConfig`. Without it, there is only one page.
+
+        Raises:
+            ValueError: The page token is invalid, or is for another `user_id`.
+        """
+        # ADK's own tokens, so that a client's next page survives a change of backend.
+        from google.adk.sessions import _session_util as paging
+
+        size = paging.resolve_page_size(config)
+        after = paging.decode_page_token(config.page_token, user_id=user_id) if size else None
+        listed = await self.list_sessions(app_name=app_name, user_id=user_id)
+        rest = [item for item in reversed(listed.sessions) if not after or _position(item) < after]
+        page, token = rest[:size], None
+        if len(page) < len(rest):
+            token = paging.encode_page_token(*_position(page[-1]), user_scoped=user_id is not None)
+        return ListSessionsResponse(sessions=page, next_page_token=token)
 
     async def _read_sessions(self, app_name: str, names: list[tuple[str, ...]]) -> list[Session]:
         """Read sessions by (user id, session id), without their events."""
@@ -338,3 +364,8 @@ def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any])
 
 def _set_revision(session: Session, commit_ts: int | None) -> None:
     session._storage_update_marker = str(commit_ts)  # noqa: SLF001  # as ADK's own services do
+
+
+def _position(session: Session) -> tuple[float, str, str]:
+    """Return what ADK's own services order a listing by."""
+    return session.last_update_time, session.user_id, session.id
