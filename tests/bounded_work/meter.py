@@ -60,7 +60,7 @@ class Meter(threading.local):
         return lambda *args: self._count(read(*args))
 
     def _scan(self, read):
-        return lambda *args: map(self._count, read(*args))
+        return lambda *args, **options: map(self._count, read(*args, **options))
 
     def _count(self, result):
         for row in result if isinstance(result, list) else [result]:
