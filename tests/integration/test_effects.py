@@ -598,10 +598,10 @@ def charge(order):
     with bank.open("a") as file:
         file.write(f"{order}\\n")
     maybe_crash(f"after {order}")
-    return order
+    return f"receipt {order}"
 
 def find(order):
-    return order if f"{order}\\n" in bank.read_text() else None
+    return f"receipt {order}" if f"{order}\\n" in bank.read_text() else None
 
 with Statehouse() as client:
     for order in range(3):
