@@ -289,12 +289,21 @@ def check_explain(client, model, agent, key):
         require(root in writers, f"explain of {key!r} in {agent!r}: {root}, not {writers}")
 
 
+def _may_see_label(name, visible):
+    """A merge's label names its source, so only a reader of that agent is shown it."""
+    kind, _, source = name.partition("/")
+    if kind == "merged-keys":
+        return json.loads(source)[0] in visible
+    return kind != "merged" or source in visible
+
+
 def check_system_records(client, model, agent, visible):
     last = model.commit_ts
+    labels = model.labels(NAMESPACE, agent, last)
     check(
         f"labels of {agent!r}",
         {label.name: label.commit_ts for label in client.labels.list(agent)},
-        {label.name: label.commit_ts for label in model.labels(NAMESPACE, agent, last)},
+        {label.name: label.commit_ts for label in labels if _may_see_label(label.name, visible)},
     )
     check(
         f"ownerships of {agent!r}",

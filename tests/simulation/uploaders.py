@@ -10,7 +10,7 @@ from collections.abc import Generator
 from random import Random
 
 from statehouse_cluster.interfaces import Outcome
-from statehouse_server.core import codec, large_values, system_records
+from statehouse_server.core import codec, large_values, notes, system_records
 from statehouse_server.core.keys import SUFFIX_BYTES, Table, latest_key
 from statehouse_server.core.large_values import PartAddress
 from statehouse_server.core.model import (
@@ -77,7 +77,9 @@ def _check_rows(view: StateView) -> None:
     for key, row in rows.forward(Table.UPLOADS, large_values.OPEN, large_values.OPEN):
         value, value_id = large_values.decode_open_value(row), key[-large_values.VALUE_ID_BYTES :]
         expected |= {large_values.part_key(value.key, value_id, index) for index in value.received}
-    if different := expected ^ {key for key, _ in rows.forward(Table.PARTS, b"", b"")}:
+    keys = {key for key, _ in rows.forward(Table.PARTS, b"", b"")}
+    parts = {key for key in keys if not key.startswith(notes.PREFIX)}  # They share the table.
+    if different := expected ^ parts:
         raise Violation(f"these parts are missing, or belong to nothing: {sorted(different)}")
 
 

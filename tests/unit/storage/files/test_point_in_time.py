@@ -17,7 +17,7 @@ from statehouse_server.core.apply.retention.watermarks import (
     TrimWatermark,
     watermark_of,
 )
-from statehouse_server.core.apply.timers import decode_ttl
+from statehouse_server.core.apply.timers import ENDED, decode_ttl
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.generations import decode_agent
 from statehouse_server.core.keys import (
@@ -111,7 +111,8 @@ def rows(database):
     tables[Table.EXPIRIES] = {
         row_key for row_key, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
-    ttls = [(key, decode_ttl(row)) for key, row in database.forward(Table.TTLS, b"", b"")]
+    ttl_rows = database.forward(Table.TTLS, b"", b"")
+    ttls = [(key, decode_ttl(row)) for key, row in ttl_rows if row != ENDED]
     tables[Table.TTLS] = {
         key: ttl for key, ttl in ttls if is_alive(key) and latest[key] == ttl.commit_ts
     }
