@@ -103,8 +103,6 @@ def pytest_load_initial_conftests():
     ]:
         for name in names:
             setattr(import_module(f"langgraph.{module}"), name, replacement)
-    # test_prune_postgres.py imports this name, which the PostgreSQL package no longer has.
-    import_module("langgraph.checkpoint.postgres.base").PRUNE_DELTA_THREADS_SQL = ""
     for connection in (psycopg.Connection, psycopg.AsyncConnection):
         connection.connect = lambda *_, **__: AdminConnection()
 
@@ -120,6 +118,12 @@ def is_selected(item):
     )
 
 
+def is_named_by(pattern, item):
+    """A pattern that names no parameters selects a test with all of them."""
+    name = item.nodeid.removeprefix("tests/")
+    return fnmatchcase(name, pattern) or fnmatchcase(name.partition("[")[0], pattern)
+
+
 def pytest_collection_modifyitems(config, items):
     items[:] = filter(is_selected, items)
     for item in items:
@@ -128,12 +132,7 @@ def pytest_collection_modifyitems(config, items):
     files = {item.path.name for item in items}
     for exclusion in EXCLUSIONS:
         for pattern in exclusion["tests"]:
-            # "test" also selects "test[parameters]".
-            matches = [
-                item
-                for item in items
-                if fnmatchcase(item.nodeid.removeprefix("tests/").partition("[")[0], pattern)
-            ]
+            matches = [item for item in items if is_named_by(pattern, item)]
             if not matches and pattern.partition("::")[0] in files:
                 raise pytest.UsageError(f"exclusions.toml: {pattern} matches no test")
             for item in matches:
