@@ -178,5 +178,6 @@ def test_the_rules_fire_on_what_the_nodes_exported(seen, stage, counts, tmp_path
     assert_promtool_passes(file)
 
 
-def test_the_rules_pass_their_own_tests():
-    assert_promtool_passes(MONITORING_DIR / "alerts_test.yml")
+@pytest.mark.parametrize("name", ["alerts_test.yml", "expiry_alerts_test.yml"])
+def test_the_rules_pass_their_own_tests(name):
+    assert_promtool_passes(MONITORING_DIR / name)

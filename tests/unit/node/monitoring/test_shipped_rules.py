@@ -41,7 +41,9 @@ def queries(file):
     return "\n".join([target["expr"] for panel in panels for target in panel["targets"]])
 
 
-@pytest.mark.parametrize("name", [*RULE_FILES, "alerts_test.yml", "dashboard.json"])
+@pytest.mark.parametrize(
+    "name", [*RULE_FILES, "alerts_test.yml", "expiry_alerts_test.yml", "dashboard.json"]
+)
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
     text, exported = queries(MONITORING_DIR / name), series()
     mentioned = set(METRIC_NAME.findall(text))
