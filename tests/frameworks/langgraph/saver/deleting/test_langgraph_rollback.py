@@ -177,6 +177,33 @@ def test_a_prune_still_counts_after_the_run_before_it_was_rolled_back(saver):
     assert_refused(saver, ["two"])
 
 
+@pytest.mark.parametrize("returns_by", ["rollback", "time travel"])
+def test_a_question_that_a_prune_has_kept_resumes_inside_its_subgraph(saver, returns_by):
+    bookings = []
+
+    def book(_):
+        bookings.append("seat")
+        return {"log": ["booked"]}
+
+    def confirm(_):
+        return {"log": [interrupt("Confirm?")]}
+
+    inner = StateGraph(Log).add_sequence([book, confirm]).add_edge(START, "book").compile()
+
+    def answer(state):
+        return inner.invoke({"log": []}) if state["log"][-1] == "book" else {"log": ["answer"]}
+
+    app = StateGraph(Deltas).add_node(answer).add_edge(START, "answer").compile(saver)
+    say(app, "book")
+    question = app.get_state(THREAD).config
+    say(app, "never mind")
+    saver.prune(["t"])  # The delta channel needs the checkpoint that has the question.
+    if returns_by == "rollback":
+        saver.delete_for_runs(["never mind"])
+    state = app.invoke(Command(resume="yes"), THREAD if returns_by == "rollback" else question)
+    assert (state["log"], bookings) == (["book", "booked", "yes"], ["seat"])
+
+
 def test_a_rollback_never_passes_over_an_erased_checkpoint(client, saver):
     app = two_steps(saver)
     say(app, "one")

@@ -231,7 +231,9 @@ async def _unneeded_among(
 async def prune(client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str) -> None:
     """Delete all checkpoints except each graph's latest and those that it depends on.
 
-    As in the PostgreSQL saver, a subgraph call is deleted with the checkpoint that it started from.
+    A subgraph call is deleted with the checkpoint that it started from. Unlike in the PostgreSQL
+    saver, it stays if a delta channel keeps that checkpoint: without it, a resume from there would
+    run the subgraph's nodes again.
     """
     choose = partial(_unneeded_by_latest, client, codec, thread)
     await _delete(client, codec, begin, thread, [choose], "pruning", keep_users=True)
