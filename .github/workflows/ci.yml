@@ -83,7 +83,7 @@ jobs:
       matrix:
         part: [tests, frameworks console, checks wheels meter, newest, deploy]
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
