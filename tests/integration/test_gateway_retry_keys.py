@@ -19,7 +19,6 @@ pytestmark = pytest.mark.slow
 
 INCREMENT = {"operations": [{"op": "increment", "agent_id": "scout", "key": "steps"}]}
 LARGE = "x" * 3_000_000
-UNKNOWN = (409, "OutcomeUnknown", "unknown")
 
 
 def daemon_with(limit):
@@ -135,6 +134,37 @@ def test_a_request_that_reran_after_an_erasure_is_not_committed_again(client):
     assert client.get("scout", "steps") == 1
 
 
+@pytest.mark.parametrize("conflicts", [1, 3])
+def test_a_repeat_continues_where_the_first_attempt_died_and_only_one_commits(client, conflicts):
+    def handle(key, version):
+        with client.begin_transaction(idempotency_key=key) as tx:
+            tx.require("scout", "note", version=version)
+            tx.increment("scout", "steps")
+
+    header = retry_key()
+    first, repeat = parse_key(header), parse_key(header)
+    for _ in range(conflicts):
+        with pytest.raises(ConflictError):
+            handle(first, version=7)
+    for _ in range(conflicts):
+        with pytest.raises(ConflictError, match="expected version 7"):
+            handle(repeat, version=0)
+    handle(repeat, version=0)
+    client.put("scout", "note", "new")
+    with pytest.raises(AlreadyCommittedError):
+        handle(first, version=1)
+    assert client.get("scout", "steps") == 1
+
+
+def test_a_repeat_learns_of_a_commit_that_is_not_in_its_agents_history(gateways, client):
+    key = retry_key()
+    first = send(gateways[0], "commit", INCREMENT, key)
+    body = {"operations": [put("other", "key", 1)]}
+    repeat = gateways[1].request("commit", body, idempotency_key=key).body
+    assert (repeat["reason"], repeat["commit_ts"]) == ("AlreadyCommitted", first["commit_ts"])
+    assert client.list_agents() == ["scout"]
+
+
 def test_messages_are_appended_once_from_a_position_before_another_keys_erasure(gateways, client):
     body = {"chat_id": "ben", "messages": [{"role": "user", "content": "Hi"}]}
     body["position"] = gateways[0].call("chats/append", **body)["position"]
@@ -153,7 +183,7 @@ def test_a_key_is_never_used_for_other_writes(gateways, client):
     assert gateway.error("commit", other, idempotency_key=committed)[1] == "AlreadyCommitted"
     absent = {"preconditions": [{"agent_id": "scout", "key": "steps", "absent": True}]}
     assert gateway.error("commit", other | absent, idempotency_key=conflicted)[1] == "Conflict"
-    assert gateway.error("commit", other, idempotency_key=conflicted) == UNKNOWN
+    assert gateway.error("commit", other, idempotency_key=conflicted) == (409, "Conflict", "no")
     assert gateway.error("commit", other, idempotency_key="statehouse-retry:0:guessable")[0] == 400
     assert client.list_keys("scout") == ["steps"]
 

@@ -384,6 +384,7 @@ class ErrorDetails(_message.Message):
     earliest: _builtins.int
     """TRIMMED: the first commit_ts from which history is complete. REWRITTEN: the modified commit.
     IDEMPOTENCY_KEY_REUSED and ALREADY_COMMITTED: the commit that used the key.
+    OP_ID_REUSED: the commit of the op id's first transaction, if that committed.
     """
     retry_after_ms: _builtins.int
     """OVERLOADED by the quota named in `limit`: how long until it allows another request. 0: unknown."""
@@ -401,7 +402,9 @@ class ErrorDetails(_message.Message):
 
     @_builtins.property
     def conflicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Conflict]:
-        """CONFLICT: each failed precondition. NOT_A_NUMBER: the key that could not be incremented."""
+        """CONFLICT: each failed precondition. NOT_A_NUMBER: the key that could not be incremented.
+        OP_ID_REUSED: those of the op id's first transaction, if that ended in a CONFLICT.
+        """
 
     @_builtins.property
     def denied(self) -> Global___Denied:

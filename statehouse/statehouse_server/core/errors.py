@@ -101,10 +101,10 @@ class RequestError(Exception):
         self.leader = leader
         self.limit = limit
         self.conflicts = conflicts
-        """For CONFLICT: the `core.model.Conflict`s."""
+        """For CONFLICT: the `core.model.Conflict`s. For OP_ID_REUSED: those of its first use."""
         self.earliest = earliest
         """For TRIMMED: where complete history starts. For REWRITTEN: the altered commit. For
-        a used idempotency key: its commit."""
+        a used idempotency key or op id: its commit."""
         self.denied = denied
         self.retry_after_ms = retry_after_ms
         """For OVERLOADED: when to retry, if known."""

@@ -13,10 +13,12 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.base.id import uuid6
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
+from statehouse._values.retry_key import parse_key
 from statehouse.integrations.importers.cli import main as import_main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import Serialized
 from statehouse.integrations.langgraph._remote.saver import MEMORY, RawSaver
+from statehouse.integrations.langgraph._saver.writing import writer
 
 from statehouse import (
     AsyncStatehouse,
@@ -176,6 +178,38 @@ def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_pare
     assert responses == [responses[0]] * 9
     assert {row.version for row in db.scan_prefix("t", "langgraph/checkpoint/")} == {1}
     assert db.get("t", "langgraph/newest/") == child["fields"]["id"]
+
+
+def test_a_put_commits_if_its_first_gateway_died_after_a_conflict(gateway, db, url, monkeypatch):
+    """An interrupt overtakes the put. The next gateway sees it, and sends another transaction."""
+    parent, key = store(gateway), f"statehouse-retry:{db.head().commit_ts}:{uuid4()}"
+    child, commit = request(parent), writer.commit
+
+    async def lose_the_race_and_die(*arguments):
+        address = {"thread_id": "t", "checkpoint_id": child["fields"]["id"]}
+        gateway.call(PUT_WRITES, **address, task=task("__interrupt__", '{"value":"Sure?"}'))
+        with pytest.raises(ConflictError):
+            await commit(*arguments)
+        raise InterruptedError
+
+    async def put_as_first_gateway():
+        config = {"configurable": {"thread_id": "t", "checkpoint_id": parent["fields"]["id"]}}
+        async with AsyncStatehouse(url, namespace=gateway.namespace) as client:
+            await RawSaver(client).store(
+                config, child["fields"], {"source": "loop"}, {}, idempotency_key=parse_key(key)
+            )
+
+    monkeypatch.setattr(writer, "commit", lose_the_race_and_die)
+    with pytest.raises(InterruptedError):
+        asyncio.run(put_as_first_gateway())
+    for _ in range(2):
+        response = gateway.request(PUT, child, idempotency_key=key)
+        assert response.status == 200, response.body
+
+    latest = gateway.call(GET, thread_id="t")["checkpoint"]
+    assert latest["fields"]["id"] == child["fields"]["id"]
+    assert [write["channel"] for write in latest["pending_writes"]] == ["__interrupt__"]
+    assert [row.version for row in db.scan_prefix("t", "langgraph/checkpoint/")] == [1, 1]
 
 
 @pytest.mark.parametrize("prefix", ["", "statehouse-retry:0:"])

@@ -4,7 +4,7 @@ from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from typing import Final
 
-from statehouse.errors import StatehouseError
+from statehouse.errors import ConflictError, StatehouseError
 
 WRONG_URL_ADVICE: Final = "is statehoused running there, and is STATEHOUSE_URL correct?"
 
@@ -43,6 +43,8 @@ class FailedAttempt(Exception):
     leader_term: int = 0
     needs_new_op_id: bool = False
     """The op id (idempotency key) has expired, or a copy of this process has already used it."""
+    first_outcome: int | ConflictError | None = None
+    """If another transaction has used the op id: its commit_ts or its conflict, if known."""
 
     def __post_init__(self) -> None:
         super().__init__(str(self.error))

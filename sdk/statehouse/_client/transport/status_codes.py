@@ -301,7 +301,26 @@ def rejection_from_details(details: common.ErrorDetails, address: str) -> Failed
         leader_address=details.leader.address,
         leader_term=details.leader.term,
         needs_new_op_id=details.reason in _NEEDS_NEW_OP_ID,
+        first_outcome=_first_outcome(details),
     )
+
+
+def _first_outcome(details: common.ErrorDetails) -> int | errors.ConflictError | None:
+    if details.reason != common.REASON_OP_ID_REUSED:
+        return None
+    return _conflict_error(details) if details.conflicts else (details.earliest or None)
+
+
+def _conflict_error(details: common.ErrorDetails) -> errors.ConflictError:
+    conflicts = tuple(_conflict(conflict) for conflict in details.conflicts)
+    summary = "; ".join(str(conflict) for conflict in conflicts[:8]) or details.message
+    overflow_note = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
+    rejection = errors.ConflictError(
+        f"nothing was committed, read again and retry: {summary or 'conflict'}{overflow_note}",
+        conflicts,
+    )
+    rejection._is_op_id_unused = details.is_op_id_unused  # only for retry keys
+    return rejection
 
 
 def _error_from_details(
@@ -310,15 +329,7 @@ def _error_from_details(
     name = common.Reason.Name(details.reason).removeprefix("REASON_").lower().replace("_", " ")
     message = details.message or name
     if error_type is errors.ConflictError:
-        conflicts = tuple(_conflict(conflict) for conflict in details.conflicts)
-        summary = "; ".join(str(conflict) for conflict in conflicts[:8])
-        overflow_note = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
-        rejection = errors.ConflictError(
-            f"nothing was committed, read again and retry: {summary or message}{overflow_note}",
-            conflicts,
-        )
-        rejection._is_op_id_unused = details.is_op_id_unused  # only for retry keys
-        return rejection
+        return _conflict_error(details)
     if error_type is errors.TooLargeError:
         limit = details.limit
         return errors.TooLargeError(message, limit.name, limit.maximum, limit.actual)

@@ -64,8 +64,16 @@ def test_retry_in_the_same_log_entry_returns_the_original_result(store):
 def test_reused_op_id_with_different_content_is_rejected(store):
     send(store, make_txn(1))
     result = send(store, make_txn(1, write("other")))
-    assert result.reason == Reason.OP_ID_REUSED
+    assert (result.reason, result.earliest, result.conflicts) == (Reason.OP_ID_REUSED, 1, ())
     assert store.head.commit_ts == 1
+
+
+def test_reused_op_id_reports_the_conflict_of_its_first_transaction(store):
+    (conflict,) = send(store, make_txn(1, preconditions=[version_is("k", 2)])).conflicts
+    result = send(store, make_txn(1))
+    assert (result.reason, result.earliest) == (Reason.OP_ID_REUSED, 0)
+    assert result.conflicts == (conflict,)
+    assert store.head.commit_ts == 0
 
 
 def test_a_conflict_stays_a_conflict(store):

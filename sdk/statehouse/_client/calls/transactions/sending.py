@@ -167,19 +167,33 @@ async def _send_as_retry(
         raise
     except FailedAttempt as refusal:
         is_expired = isinstance(refusal.error, errors.OutcomeUnknownError)
+        first_outcome = refusal.first_outcome
     is_in_doubt = tx._is_in_doubt()
     tx._end(ABORTED)
     if is_expired:
         if is_in_doubt:
             raise retry_keys.unknown_error()
         raise await retry_keys.expired_error(session)
-    # An earlier attempt sent another transaction, and either committed it or met a conflict.
+    if isinstance(first_outcome, errors.ConflictError):
+        # The earlier attempt may have ended before its rerun, so this one continues in its place.
+        key.sequence += 1
+        raise first_outcome
+    return await _first_response(session, tx, key, first_outcome)
+
+
+async def _first_response(
+    session: Session, tx: BaseTransaction, key: RetryKey, commit_ts: int | None
+) -> state.CommitResponse:
+    """Return the response of an earlier attempt that sent another transaction with the op id.
+
+    `commit_ts` is that transaction's, if the node has reported one.
+    """
     operations = state.CommitRequest.FromString(b"".join(tx._operations)).operations
     agents = ((each.namespace, each.agent_id) for each in operations if each.agent_id)
     agent = next(agents, None)
     event = agent and await retry_keys.first_event(session, key, *agent, tx.txn_id)
     if not event:
-        raise retry_keys.unknown_error()
+        raise retry_keys.committed_error(commit_ts) if commit_ts else retry_keys.unknown_error()
     # If only the metadata differs, such as the traceparent, this gets the first response.
     tx._metadata = event.metadata.SerializeToString()
     with suppress(FailedAttempt, errors.TransactionError):
