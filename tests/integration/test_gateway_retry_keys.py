@@ -151,8 +151,10 @@ def test_a_repeat_continues_where_the_first_attempt_died_and_only_one_commits(cl
             handle(repeat, version=0)
     handle(repeat, version=0)
     client.put("scout", "note", "new")
-    with pytest.raises(AlreadyCommittedError):
-        handle(first, version=1)
+    # A new attempt does not go through the conflicts again, which could exceed its deadline.
+    for key in (first, parse_key(header)):
+        with pytest.raises(AlreadyCommittedError):
+            handle(key, version=1)
     assert client.get("scout", "steps") == 1
 
 

@@ -174,26 +174,24 @@ async def _send_as_retry(
         if is_in_doubt:
             raise retry_keys.unknown_error()
         raise await retry_keys.expired_error(session)
-    if isinstance(first_outcome, errors.ConflictError):
-        # The earlier attempt may have ended before its rerun, so this one continues in its place.
-        key.sequence += 1
-        raise first_outcome
-    return await _first_response(session, tx, key, first_outcome)
+    return await _follow_earlier_attempt(session, tx, key, first_outcome)
 
 
-async def _first_response(
-    session: Session, tx: BaseTransaction, key: RetryKey, commit_ts: int | None
+async def _follow_earlier_attempt(
+    session: Session, tx: BaseTransaction, key: RetryKey, outcome: int | errors.ConflictError | None
 ) -> state.CommitResponse:
-    """Return the response of an earlier attempt that sent another transaction with the op id.
-
-    `commit_ts` is that transaction's, if the node has reported one.
-    """
+    """End as the attempt did that sent another transaction with the op id, and got `outcome`."""
+    # The history comes first: that attempt may have committed after many conflicts.
     operations = state.CommitRequest.FromString(b"".join(tx._operations)).operations
     agents = ((each.namespace, each.agent_id) for each in operations if each.agent_id)
     agent = next(agents, None)
     event = agent and await retry_keys.first_event(session, key, *agent, tx.txn_id)
     if not event:
-        raise retry_keys.committed_error(commit_ts) if commit_ts else retry_keys.unknown_error()
+        if isinstance(outcome, errors.ConflictError):
+            # It may have died before its rerun, so this attempt continues in its place.
+            key.sequence += 1
+            raise outcome
+        raise retry_keys.committed_error(outcome) if outcome else retry_keys.unknown_error()
     # If only the metadata differs, such as the traceparent, this gets the first response.
     tx._metadata = event.metadata.SerializeToString()
     with suppress(FailedAttempt, errors.TransactionError):
