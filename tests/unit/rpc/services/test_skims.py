@@ -16,6 +16,12 @@ from tests.helpers.served_node import CallError, run, serving
 from tests.unit.rpc.services.selection_support import AGENTS, KEYS, RandomStore, erase, on_a_node
 
 
+@pytest.fixture(autouse=True)
+def no_time_limit(monkeypatch):
+    """A reply that ends early may send more, so only its size must end it, not a slow machine."""
+    monkeypatch.setattr(skims, "_REPLY_S", 60)
+
+
 def with_a_client(scenario):
     @on_a_node
     async def test(served):
@@ -159,7 +165,6 @@ def test_a_long_result_takes_several_replies_and_reads_each_page_once(tmp_path, 
             assert set(replies) == {1}
             assert served.files.store.page_pool.counts.misses == 4
 
-    monkeypatch.setattr(skims, "_REPLY_S", 60)
     monkeypatch.setattr(service, "_SHORT_S", 60)
     run(scenario)
 
