@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import click
-from statehouse._shared import erasure_log
-from statehouse._shared.backup_format import BackupError
-from statehouse._shared.backup_stream import locate
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.backup_format import BackupError
+from statehouse._shared.backup.backup_stream import locate
+from statehouse._shared.backup.erasure_export import ErasureExport
 from statehouse._shared.ca import CAError, CertificateAuthority
 from statehouse._shared.command_line import TEXT_OR_EMPTY, Command, PastedOption, UserPath
-from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.extras import MissingDependencyError
-from statehouse._shared.name_boundary import pattern
 from statehouse._shared.progress import progress
+from statehouse._shared.replicated.name_boundary import pattern
 from statehouse._shared.x509 import CA_DAYS
 from statehouse_cluster import addresses, recovery
 from statehouse_cluster.disk.identity import IdentityError

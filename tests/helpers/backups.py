@@ -2,7 +2,7 @@
 
 import asyncio
 
-from statehouse._shared.backup_format import Manifest, Writer
+from statehouse._shared.backup.backup_format import Manifest, Writer
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.settings import ClusterSettings
 from statehouse_server.core.codec import STORE_FORMAT

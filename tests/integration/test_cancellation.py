@@ -10,7 +10,7 @@ from unittest.mock import patch
 import anyio
 import pytest
 from statehouse._client.calls.transactions import sending
-from statehouse._shared import cleanup
+from statehouse._values import cleanup
 from statehouse.errors import EffectUnknownError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import PART_BYTES_MAX

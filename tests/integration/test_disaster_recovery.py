@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from obstore.store import S3Store
-from statehouse._shared import erasure_log
-from statehouse._shared.object_store import ObjectPath
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.object_store import ObjectPath
 
 from statehouse import PermissionDeniedError, Statehouse
 from tests.helpers import members

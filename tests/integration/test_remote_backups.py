@@ -10,8 +10,8 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from statehouse._shared.backup_format import Manifest, Reader, Writer
-from statehouse._shared.object_store import ObjectPath, ObjectStoreError
+from statehouse._shared.backup.backup_format import Manifest, Reader, Writer
+from statehouse._shared.backup.object_store import ObjectPath, ObjectStoreError
 
 from statehouse import Statehouse
 from tests.helpers.consensus_cluster import free_addresses

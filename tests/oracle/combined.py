@@ -24,7 +24,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 
-from statehouse._shared import erasure_log
+from statehouse._shared.backup import erasure_log
 from statehouse._shared.ca import CertificateAuthority
 from statehouse.cli.main import run as statehousectl
 from statehouse.models import Grant

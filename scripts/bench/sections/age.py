@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from uuid import uuid4
 
-from statehouse._shared import erasure_log
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecord
 
 from scripts.bench import checkout, workers
 from scripts.bench.errors import BenchmarkError, SkippedError

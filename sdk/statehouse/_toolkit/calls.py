@@ -49,7 +49,7 @@ from statehouse._client.session.drivers import AsyncCleanup
 from statehouse._client.wire import decode, requests
 from statehouse._client.wire.commits import key_address as key_address
 from statehouse._client.wire.requests import RollbackGuard as RollbackGuard
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse._values.codec import Encoded

@@ -1,7 +1,7 @@
 """Attachments, and how vectors are stored in them.
 
 A node versions, forks, expires and erases an attachment with its value. It looks into one only to
-rank its vectors. `_shared/attachments.py` has the format.
+rank its vectors. `_shared/selection/attachments.py` has the format.
 """
 
 from collections.abc import Mapping
@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from statehouse._shared.attachments import COMPONENT_BYTES as COMPONENT_BYTES
-from statehouse._shared.attachments import EMBEDDING_FIELD, vectors_in
-from statehouse._shared.attachments import fields_of as fields_of
+from statehouse._shared.selection.attachments import COMPONENT_BYTES as COMPONENT_BYTES
+from statehouse._shared.selection.attachments import EMBEDDING_FIELD, vectors_in
+from statehouse._shared.selection.attachments import fields_of as fields_of
 
 COMPONENT_MAX: Final = 2**15 - 1
 """Each vector is scaled so that its largest component has this magnitude."""

@@ -11,8 +11,8 @@ from hashlib import sha256
 from typing import Final
 from urllib.parse import quote, unquote
 
-from statehouse._shared.names import RESERVED as RESERVED
-from statehouse._shared.names import is_shortened as is_shortened
+from statehouse._shared.selection.names import RESERVED as RESERVED
+from statehouse._shared.selection.names import is_shortened as is_shortened
 from statehouse.limits import NAME_BYTES_MAX
 
 NAMES: Final = f"{RESERVED}names"

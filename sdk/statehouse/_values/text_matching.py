@@ -22,10 +22,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
-from statehouse._shared.json_escapes import decode_json_escapes
-from statehouse._shared.text_folding import PLAIN_LETTERS, fold, fold_character
-from statehouse._shared.words import UNSPACED, UNSPACED_RUN, in_form
-from statehouse._shared.words import normalize as normalize
+from statehouse._shared.selection.json_escapes import decode_json_escapes
+from statehouse._shared.selection.text_folding import PLAIN_LETTERS, fold, fold_character
+from statehouse._shared.selection.words import UNSPACED, UNSPACED_RUN, in_form
+from statehouse._shared.selection.words import normalize as normalize
 
 # -- Words
 

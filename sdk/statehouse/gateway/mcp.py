@@ -11,7 +11,7 @@ from mcp.server.transport_security import TransportSecuritySettings
 from starlette.types import Message
 
 from statehouse import AsyncStatehouse, InvalidRequestError
-from statehouse._shared.logged_ids import ids_in_query
+from statehouse.console.logged_ids import ids_in_query
 from statehouse.gateway.api import Exchange, McpHandler
 from statehouse.gateway.call import Caller
 from statehouse.integrations.mcp_server import cli

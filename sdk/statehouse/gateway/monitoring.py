@@ -26,7 +26,7 @@ from prometheus_client import (
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from statehouse import InvalidRequestError, __version__
-from statehouse._shared.logged_ids import log_fields
+from statehouse.console.logged_ids import log_fields
 
 HEALTH_ROUTE: Final = "/v1/health"
 QUEUED_LINES_MAX: Final = 10_000

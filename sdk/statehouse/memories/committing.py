@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.batching import batches
 from statehouse._toolkit.progress import StageProgress
 from statehouse._values import codec

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._values.embedding import Attached
 from statehouse.conversations._attribution.attribution import CORRECTION

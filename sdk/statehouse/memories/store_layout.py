@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse._shared.store_items import DETAILS as DETAILS
-from statehouse._shared.store_items import is_item as is_item
+from statehouse._shared.selection.store_items import DETAILS as DETAILS
+from statehouse._shared.selection.store_items import is_item as is_item
 from statehouse._values.embedding import Embedding, fields_of, pack
 from statehouse._values.names import fit_name, fit_prefix, is_shortened
 from statehouse.errors import InvalidRequestError

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from statehouse._shared.name_boundary import may_cut, pattern
+from statehouse._shared.replicated.name_boundary import may_cut, pattern
 from statehouse._values.formatting import counted
 from statehouse.models.state import Model
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from msgspec import Struct
-from statehouse._shared.notes import ErasableAgents
+from statehouse._shared.replicated.notes import ErasableAgents
 
 
 class Kind(IntEnum):

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Final, Literal
 
 from msgspec import MsgspecError, msgpack, structs
-from statehouse._shared import notes as rules
-from statehouse._shared.notes import EMPTY, ErasableAgents, Fields
+from statehouse._shared.replicated import notes as rules
+from statehouse._shared.replicated.notes import EMPTY, ErasableAgents, Fields
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.codec import SALT_BYTES

@@ -5,7 +5,7 @@ import unicodedata
 from functools import lru_cache
 from typing import Final
 
-from statehouse._shared.text_folding import ACCENTS, PLAIN_LETTERS
+from statehouse._shared.selection.text_folding import ACCENTS, PLAIN_LETTERS
 
 _LOWERCASE: Final = bytes(range(256)).lower()
 # Backslashes are ignored so that escaped quotes and slashes need no decoding.

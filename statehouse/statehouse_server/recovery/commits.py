@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import Sequence
 
-from statehouse._shared.notes import ErasableAgents
+from statehouse._shared.replicated.notes import ErasableAgents
 from statehouse_cluster.interfaces import Entry, Position
 
 from statehouse_server.core import codec, system_records

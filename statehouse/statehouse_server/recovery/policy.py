@@ -10,8 +10,8 @@ from itertools import product
 from typing import Final
 
 from msgspec import structs
-from statehouse._shared.erasure_export import ErasureExport, PolicyChange
-from statehouse._shared.erasure_log import covered_through, with_policy_changes
+from statehouse._shared.backup.erasure_export import ErasureExport, PolicyChange
+from statehouse._shared.backup.erasure_log import covered_through, with_policy_changes
 
 from statehouse_server.core import access, system_records
 from statehouse_server.core.access import AccessRecord

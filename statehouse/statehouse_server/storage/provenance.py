@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 
 from statehouse_server.core import system_records
 from statehouse_server.core.model import (

@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse._shared.backup.erasure_export import AFTER_REWRITE
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.chunks import split

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from statehouse._shared.markers import DEFER_PURGE
+from statehouse._shared.replicated.markers import DEFER_PURGE
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.node import erasure, purge_deferral

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from statehouse._client.calls import cluster as cluster_calls
-from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse._shared.backup.erasure_export import AFTER_REWRITE
 from statehouse_server.core import limits
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.model import Metadata

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
+from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecord, PolicyChange
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import RealFiles

@@ -9,7 +9,7 @@ from statehouse_proto.v2 import cluster_pb2
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.calls import cluster, reads
 from statehouse._client.wire import requests
-from statehouse._shared.erasure_export import ErasureExport
+from statehouse._shared.backup.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, ClientLoad, Leader, Member, NodeStatus, StateCopy
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse._shared import notes
+from statehouse._shared.replicated import notes
 from statehouse._values import manifests
 from statehouse.models.events import (
     ACTIONS,

@@ -13,7 +13,7 @@ from statehouse._client.blocking.transaction import Transaction
 from statehouse._client.calls import effect_listing
 from statehouse._client.calls.effect_writes import RESOLVED_METADATA, EffectWriter, attribution
 from statehouse._client.wire import requests
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.errors import InvalidRequestError
 from statehouse.models.effects import Effect
 

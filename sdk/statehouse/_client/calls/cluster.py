@@ -15,7 +15,7 @@ from statehouse._client.session.session import Session
 from statehouse._client.transport import status_codes
 from statehouse._client.transport.failure import FailedAttempt, without_url_advice
 from statehouse._client.wire import decode, requests
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
+from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecord, PolicyChange
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
 from statehouse.models.cluster import ClientLoad, Leader, Member, NodeStatus, StateCopy
 from statehouse.models.state import datetime_of_us

@@ -10,7 +10,7 @@ from statehouse._client.calls import effect_records, reads, replay
 from statehouse._client.session.drivers import flatten
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared import name_boundary
+from statehouse._shared.replicated import name_boundary
 from statehouse.errors import InvalidRequestError, PermissionDeniedError
 from statehouse.models.auth import AccessCheck
 from statehouse.models.effects import BEGUN, STATE_METADATA, Effect

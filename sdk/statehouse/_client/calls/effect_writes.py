@@ -12,7 +12,7 @@ from statehouse._client.calls.transactions.outside_reads import Agent
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.errors import ConflictError, EffectUnknownError, InvalidRequestError, LeaseLostError
 from statehouse.models.effects import DONE, FAILED, LOST, STATE_METADATA, WITHDRAWN, Effect
 from statehouse.models.events import LeaseChange, Metadata

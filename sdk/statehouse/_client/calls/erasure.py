@@ -16,7 +16,7 @@ from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared.name_boundary import may_cut
+from statehouse._shared.replicated.name_boundary import may_cut
 from statehouse.models.events import ErasureChange, RemovalChange
 from statehouse.models.leases import HeldLease
 from statehouse.models.retention import ErasureStatus, RemainingCopy

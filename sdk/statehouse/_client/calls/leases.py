@@ -17,7 +17,7 @@ from statehouse._client.session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._client.session.session import Session
 from statehouse._client.transport.failure import FailedAttempt
 from statehouse._client.wire import commits
-from statehouse._shared.resume_lease import EXCLUDED_BY
+from statehouse._shared.replicated.resume_lease import EXCLUDED_BY
 from statehouse.models.events import LeaseChange
 from statehouse.models.leases import HeldLease
 

@@ -28,7 +28,7 @@ from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._values.embedding import Attached
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, Diff, KeyChange, same, value_or_absent

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from statehouse._client.calls.transactions.transaction import BaseTransaction
-from statehouse._shared.name_boundary import SEPARATORS, cuts
+from statehouse._shared.replicated.name_boundary import SEPARATORS, cuts
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import NAME_BYTES_MAX
 

@@ -16,7 +16,7 @@ from statehouse._client.calls.search.search_index import MovingIndex
 from statehouse._client.session import diversion
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.errors import PermissionDeniedError, RerunError, StatehouseError, TrimmedError
 from statehouse.models.events import TRUNCATED
 from statehouse.models.history import Head

@@ -23,7 +23,7 @@ from statehouse._client.calls.past_reads import (
 from statehouse._client.calls.search import search, search_index
 from statehouse._client.calls.search.search_index import MovingIndex, SharedIndex, Source
 from statehouse._client.session.session import Session
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.models.search import SearchHit
 
 _INDEXES_MAX: Final = 8

@@ -15,7 +15,7 @@ from statehouse._client.calls import reads, selection
 from statehouse._client.calls.scope import Scope
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared.typed_text import is_time
+from statehouse._shared.selection.typed_text import is_time
 from statehouse._values import codec
 from statehouse.errors import InvalidRequestError
 from statehouse.models.history import ReadOptions

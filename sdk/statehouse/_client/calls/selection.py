@@ -16,8 +16,8 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._client.session.session import Session
 from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import decode, requests
-from statehouse._shared import conditions
-from statehouse._shared.conditions import Condition
+from statehouse._shared.selection import conditions
+from statehouse._shared.selection.conditions import Condition
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import Preview, StateResult
 

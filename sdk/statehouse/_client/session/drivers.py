@@ -22,10 +22,10 @@ from statehouse._client.transport.failure import Certainty
 from statehouse._client.transport.local.aio import AsyncLocalTransport
 from statehouse._client.transport.local.blocking import BlockingLocalTransport
 from statehouse._client.transport.shared_loop import SharedTransport
-from statehouse._shared import cleanup
-from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.extras import requires_extra
 from statehouse._shared.threads import wait_for_thread
+from statehouse._values import cleanup
+from statehouse._values.cleanup import Cleanups
 from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.models.leases import HeldLease

@@ -13,8 +13,8 @@ from statehouse._client.session.methods import TRAITS
 from statehouse._client.session.nodes import Nodes
 from statehouse._client.transport import routes
 from statehouse._client.transport.channel import CONNECT_TIMEOUT_S, advertised_address
+from statehouse._client.transport.deadline import Deadline
 from statehouse._client.transport.failure import FailedAttempt
-from statehouse._shared.deadline import Deadline
 from statehouse.errors import MixedClustersError, StatehouseError
 
 MEMBERS_TIMEOUT_S: Final = 0.5

@@ -6,8 +6,8 @@ from types import MappingProxyType
 from typing import Final
 
 from statehouse import errors
+from statehouse._client.transport.deadline import Deadline
 from statehouse._client.transport.failure import Certainty, FailedAttempt, without_url_advice
-from statehouse._shared.deadline import Deadline
 
 ATTEMPT_TIMEOUT_S: Final = 1.5
 """The timeout of one attempt of a retryable call. Doubles after each timeout."""

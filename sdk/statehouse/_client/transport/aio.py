@@ -23,8 +23,8 @@ from statehouse._client.transport.channel import (
 )
 from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse._client.transport.fast_path.aio import AsyncDialer
-from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.threads import in_thread
+from statehouse._values.cleanup import Cleanups
 from statehouse.config import Credentials
 
 _END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it

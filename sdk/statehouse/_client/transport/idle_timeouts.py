@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from statehouse._shared.deadline import LATENESS_S
+from statehouse._client.transport.deadline import LATENESS_S
 
 _OVERDUE_AFTER_S: Final = 3.0
 """A message is overdue this long after the interval that its node has announced."""

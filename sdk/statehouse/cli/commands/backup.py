@@ -27,7 +27,7 @@ import click
 from statehouse_platform.files import allow_rename, lock, sync, sync_directory
 
 from statehouse._client.algorithms.problems import REPLACE_CORRUPT_MEMBER
-from statehouse._shared.backup_format import (
+from statehouse._shared.backup.backup_format import (
     STALE,
     BackupError,
     ContentCheck,
@@ -38,9 +38,9 @@ from statehouse._shared.backup_format import (
     check_supported,
     resume,
 )
-from statehouse._shared.backup_stream import Location, Pipe, StreamReader, locate
+from statehouse._shared.backup.backup_stream import Location, Pipe, StreamReader, locate
+from statehouse._shared.backup.object_store import ObjectPath
 from statehouse._shared.command_line import TEXT_OR_EMPTY
-from statehouse._shared.object_store import ObjectPath
 from statehouse._shared.progress import progress
 from statehouse._shared.supported_levels import OLDEST_RELEASE_LEVEL
 from statehouse.cli.common import output

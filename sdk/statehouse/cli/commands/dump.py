@@ -20,10 +20,10 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from statehouse._client.algorithms.verify import body_of
-from statehouse._shared import markers
 from statehouse._shared.command_line import Command, UserFile, UserPath
-from statehouse._shared.name_boundary import may_cut
-from statehouse._shared.private_files import replacing
+from statehouse._shared.replicated import markers
+from statehouse._shared.replicated.name_boundary import may_cut
+from statehouse._toolkit.private_files import replacing
 from statehouse._values.embedding import Attached
 from statehouse._values.formatting import counted
 from statehouse.cli.commands import dump_file

@@ -9,11 +9,11 @@ from typing import Final, NoReturn
 
 import click
 
-from statehouse._shared import erasure_log
-from statehouse._shared.backup_format import BackupError
-from statehouse._shared.backup_stream import Pipe, locate
-from statehouse._shared.erasure_export import ErasureExport
-from statehouse._shared.object_store import ObjectPath, ObjectStoreError
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.backup_format import BackupError
+from statehouse._shared.backup.backup_stream import Pipe, locate
+from statehouse._shared.backup.erasure_export import ErasureExport
+from statehouse._shared.backup.object_store import ObjectPath, ObjectStoreError
 from statehouse.cli.common import output
 from statehouse.cli.common.settings import Settings, command
 from statehouse.errors import PointOutOfRangeError, StatehouseError, UnavailableError

@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from statehouse._client.algorithms.merge.three_way import STRATEGY_NAMES
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._values.formatting import counted, format_value_summary
 from statehouse.cli.common import output
 from statehouse.cli.common.settings import (

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from statehouse._shared import markers, suggestions
+from statehouse._shared import suggestions
 from statehouse._shared.command_line import TEXT_OR_EMPTY
+from statehouse._shared.replicated import markers
 from statehouse._values.formatting import (
     counted,
     format_login,

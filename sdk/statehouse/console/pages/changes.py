@@ -12,7 +12,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import InvalidRequestError, NotFoundError, conversations
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.calls import set_label_if_version
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form

@@ -13,7 +13,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from statehouse._shared.words import STOP_WORDS
+from statehouse._shared.selection.words import STOP_WORDS
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._values.text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by

@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-from statehouse._shared.resume_lease import RESUME_LEASE
+from statehouse._shared.replicated.resume_lease import RESUME_LEASE
 from statehouse.conversations.model import ResumePoint
 
 _CHANGED: Final = '"the thread has changed since this code was made"'

@@ -7,7 +7,7 @@ more, whereas half a sentence can say the opposite of the whole.
 import re
 from typing import Final
 
-from statehouse._shared.words import UNSPACED_RUN
+from statehouse._shared.selection.words import UNSPACED_RUN
 
 _END: Final = re.compile(
     r"""

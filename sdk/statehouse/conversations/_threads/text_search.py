@@ -6,7 +6,7 @@ Decoding a thread takes many reads, so a search of all threads has two stages:
 2. `search_thread` decodes one of those, and applies the query to each of its texts.
 
 The first stage must never rule out a thread with a value in which the second would find something.
-Both decode texts with `statehouse._shared.json_escapes`, and fold them with `text_folding`.
+Both decode texts with `statehouse._shared.selection.json_escapes`, and fold them with `text_folding`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from functools import partial
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
-from statehouse._shared.json_escapes import json_spellings
-from statehouse._shared.text_folding import fold, fold_character
+from statehouse._shared.selection.json_escapes import json_spellings
+from statehouse._shared.selection.text_folding import fold, fold_character
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._values.text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.shared_reads import read_together

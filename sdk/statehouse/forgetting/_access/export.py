@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import IO
 
 from statehouse import AsyncStatehouse
-from statehouse._shared.private_files import replacing
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.calls import require_one_cluster
+from statehouse._toolkit.private_files import replacing
 from statehouse._toolkit.views import run_blocking
 from statehouse.forgetting._access import selection
 from statehouse.forgetting._access.records import Copy

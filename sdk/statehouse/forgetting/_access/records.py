@@ -16,7 +16,7 @@ from hashlib import sha256
 from typing import IO, Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.views import run_blocking
 from statehouse._values.names import RESERVED
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, is_framework_key

@@ -28,7 +28,7 @@ from statehouse import (
     ConflictError,
     NotFoundError,
 )
-from statehouse._shared.markers import DEFER_PURGE
+from statehouse._shared.replicated.markers import DEFER_PURGE
 from statehouse.errors import AgentNotFoundError
 from statehouse.models import Ownership
 

@@ -27,7 +27,7 @@ from statehouse import (
     ReplayEvent,
     StateResult,
 )
-from statehouse._shared.mcp_facts import FACT_PREFIX, GENERATED_KEY, fact_in
+from statehouse._shared.selection.mcp_facts import FACT_PREFIX, GENERATED_KEY, fact_in
 from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure

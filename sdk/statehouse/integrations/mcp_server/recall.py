@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, StateResult
 from statehouse._client.algorithms.search import hints
-from statehouse._shared.conditions import Condition
-from statehouse._shared.mcp_facts import FACT_PREFIX, fact_in, fact_text
+from statehouse._shared.selection.conditions import Condition
+from statehouse._shared.selection.mcp_facts import FACT_PREFIX, fact_in, fact_text
 from statehouse._toolkit.batching import batches
 from statehouse._toolkit.calls import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout

@@ -3,7 +3,7 @@
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 
-from statehouse._shared.notes import ErasableAgents
+from statehouse._shared.replicated.notes import ErasableAgents
 
 from statehouse_server.core import codec, notes, system_records
 from statehouse_server.core.apply.retention.watermarks import is_compacted_range

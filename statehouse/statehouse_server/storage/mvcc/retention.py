@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from statehouse._shared.name_boundary import cuts, may_cut
+from statehouse._shared.replicated.name_boundary import cuts, may_cut
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.commits import Commits

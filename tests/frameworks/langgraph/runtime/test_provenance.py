@@ -15,7 +15,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import step_inputs

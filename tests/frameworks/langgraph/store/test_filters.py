@@ -14,7 +14,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.store.base import PutOp
 from langgraph.store.postgres import PostgresStore
 from statehouse._client.session import session
-from statehouse._shared.conditions import compile_conditions
+from statehouse._shared.selection.conditions import compile_conditions
 from statehouse._toolkit.calls import write_encoded
 from statehouse._values.codec import Encoded
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
 import pytest
-from statehouse._shared.backup_format import Reader, Writer
+from statehouse._shared.backup.backup_format import Reader, Writer
 from statehouse._shared.supported_levels import FEATURE_LEVEL
 from statehouse.cli.commands import backup
 from statehouse.errors import UnavailableError

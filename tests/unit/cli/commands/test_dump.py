@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._client.blocking.tooling import Tooling
-from statehouse._shared.private_files import replacing
+from statehouse._toolkit.private_files import replacing
 from statehouse.cli.commands.dump import BATCH_KEYS_MAX
 from statehouse.models import Attached, Ownership
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from statehouse._shared import erasure_log
-from statehouse._shared.backup_format import Reader, Writer
-from statehouse._shared.object_store import ObjectStoreError
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.backup_format import Reader, Writer
+from statehouse._shared.backup.object_store import ObjectStoreError
 from statehouse.cli.commands import erasures
 from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
@@ -247,7 +247,7 @@ def test_a_follower_alone_keeps_its_file_short_and_complete(ctl, client, tmp_pat
 
 KILLED_COMPACTION = """
 import os, runpy, signal, sys
-from statehouse._shared import erasure_log
+from statehouse._shared.backup import erasure_log
 steps = int(sys.argv.pop(1))
 compact = erasure_log.compact
 

@@ -1,7 +1,7 @@
 """A transaction commits only if what it expects still holds, and its system records are valid."""
 
 import pytest
-from statehouse._shared.resume_lease import RESUME_LEASE
+from statehouse._shared.replicated.resume_lease import RESUME_LEASE
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.apply.preconditions import ERASURES_KEY
 from statehouse_server.core.errors import Reason

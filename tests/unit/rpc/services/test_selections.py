@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 from statehouse._client.algorithms.search.words import WordIndex
-from statehouse._shared import conditions, store_items, words
+from statehouse._shared.selection import conditions, store_items, words
 from statehouse_proto.v2.state_pb2 import ScanResponse
 from statehouse_server.core.keys import Table
 from statehouse_server.core.pages import Scope

@@ -8,8 +8,15 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from statehouse._shared import backup_format as backup_file
-from statehouse._shared.backup_format import FORMAT, BackupError, Manifest, Reader, Writer, resume
+from statehouse._shared.backup import backup_format as backup_file
+from statehouse._shared.backup.backup_format import (
+    FORMAT,
+    BackupError,
+    Manifest,
+    Reader,
+    Writer,
+    resume,
+)
 
 from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from statehouse._shared.backup_format import BackupError, Manifest, Writer
-from statehouse._shared.backup_stream import StreamReader
+from statehouse._shared.backup.backup_format import BackupError, Manifest, Writer
+from statehouse._shared.backup.backup_stream import StreamReader
 
 from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, add, arbitrary_content  # noqa: F401
 

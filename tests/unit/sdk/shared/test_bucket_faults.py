@@ -12,8 +12,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
 
 import pytest
-from statehouse._shared import object_store
-from statehouse._shared.object_store import AccessDeniedError, ObjectPath, ObjectStoreError
+from statehouse._shared.backup import object_store
+from statehouse._shared.backup.object_store import AccessDeniedError, ObjectPath, ObjectStoreError
 from statehouse.testing import Server
 from statehouse_platform import IS_POSIX
 

@@ -12,10 +12,10 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 from obstore.store import MemoryStore
-from statehouse._shared import erasure_log
-from statehouse._shared.backup_format import BackupError
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
-from statehouse._shared.object_store import Bucket, ObjectPath
+from statehouse._shared.backup import erasure_log
+from statehouse._shared.backup.backup_format import BackupError
+from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecord
+from statehouse._shared.backup.object_store import Bucket, ObjectPath
 from statehouse_platform import IS_POSIX
 
 NOW = datetime(2031, 5, 1, tzinfo=UTC)

@@ -4,8 +4,8 @@ import os
 
 import pytest
 from obstore.store import MemoryStore
-from statehouse._shared.backup_format import Manifest, Reader, Writer
-from statehouse._shared.object_store import Bucket, ObjectPath, ObjectStoreError
+from statehouse._shared.backup.backup_format import Manifest, Reader, Writer
+from statehouse._shared.backup.object_store import Bucket, ObjectPath, ObjectStoreError
 
 from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 

@@ -21,7 +21,7 @@ from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Send
-from statehouse._shared.text_folding import fold_words
+from statehouse._shared.selection.text_folding import fold_words
 from statehouse._values.text_matching import letters_and_digits
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._text.wording import Wording

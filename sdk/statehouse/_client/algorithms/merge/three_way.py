@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, get_args
 
-from statehouse._shared.name_boundary import cuts
+from statehouse._shared.replicated.name_boundary import cuts
 from statehouse._values import callbacks
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same

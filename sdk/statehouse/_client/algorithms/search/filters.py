@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from statehouse._shared.conditions import (
+from statehouse._shared.selection.conditions import (
     BY_VALUE,
     COMPARISONS,
     EXISTS,

@@ -6,7 +6,7 @@ A search gives the same results without these hints, but reads more records.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from statehouse._shared.conditions import Condition
+from statehouse._shared.selection.conditions import Condition
 from statehouse.models.state import StateResult
 
 

@@ -1,7 +1,7 @@
 """Extracts the text of a record."""
 
-from statehouse._shared.words import record_text
-from statehouse._shared.words import text_of as text_of
+from statehouse._shared.selection.words import record_text
+from statehouse._shared.selection.words import text_of as text_of
 from statehouse.models.state import StateResult
 
 

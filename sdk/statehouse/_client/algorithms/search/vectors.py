@@ -1,10 +1,10 @@
-"""Encodes vectors, and keeps those of an index. `_shared/cosines.py` scores them."""
+"""Encodes vectors, and keeps those of an index. `_shared/selection/cosines.py` scores them."""
 
 from typing import Any, Final
 
 import numpy as np
 
-from statehouse._shared.cosines import COMPONENT_DTYPE, Query, matrix_of, norms_of
+from statehouse._shared.selection.cosines import COMPONENT_DTYPE, Query, matrix_of, norms_of
 from statehouse._values.embedding import COMPONENT_MAX
 
 _ALIKE_COSINE: Final = 0.99

@@ -7,7 +7,7 @@ from itertools import count
 from typing import Final
 
 from statehouse._client.algorithms.search.substrings import SubstringIndex
-from statehouse._shared.words import CREATE_TEXTS, normalize, substring_score, terms_of
+from statehouse._shared.selection.words import CREATE_TEXTS, normalize, substring_score, terms_of
 from statehouse.errors import StatehouseError
 
 _CONNECTION_BYTES: Final = 60_000

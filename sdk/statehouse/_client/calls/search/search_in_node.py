@@ -22,8 +22,8 @@ from statehouse._client.calls.search.search_index import Source, compute
 from statehouse._client.calls.selection import Name
 from statehouse._client.session.session import Session
 from statehouse._client.wire import decode
-from statehouse._shared import conditions
-from statehouse._shared.words import cut_query
+from statehouse._shared.selection import conditions
+from statehouse._shared.selection.words import cut_query
 from statehouse._values.embedding import Embedding
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.search import SearchHit

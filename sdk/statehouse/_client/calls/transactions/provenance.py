@@ -9,7 +9,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import limits
 from statehouse._client.wire import commits
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.models.events import TRUNCATED
 
 _SPARE_BYTES: Final = 128

@@ -23,7 +23,7 @@ from statehouse._client.calls.transactions.idempotency import IdempotencyKey, st
 from statehouse._client.calls.transactions.provenance import Provenance
 from statehouse._client.wire import attributes as wire_attributes
 from statehouse._client.wire import commits, requests
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._values import codec
 from statehouse._values.codec import Encoded
 from statehouse._values.retry_key import RetryKey

@@ -24,11 +24,11 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse import errors
 from statehouse._client.transport import after_fork, signal_safety, status_codes
 from statehouse._client.transport.channel import CallSpec
+from statehouse._client.transport.deadline import Deadline
 from statehouse._client.transport.failure import Certainty, FailedAttempt
 from statehouse._client.transport.idle_timeouts import IdleTimeouts
 from statehouse._client.transport.local import departure, launcher, reopening
 from statehouse._shared import version
-from statehouse._shared.deadline import Deadline
 from statehouse.config import ClientConfig
 from statehouse.limits import MESSAGE_BYTES_MAX, STREAM_MESSAGE_BYTES_MAX
 

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StaleOwnerError
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.both_clients import raising_abort_cause
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations._base.conflicts import retry_conflicts

@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import Struct
 
 from statehouse import AsyncTransaction, StateResult
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.calls import Location
 from statehouse.conversations.model import CALLING_THREAD, STORE_WRITES
 from statehouse.integrations.langgraph._format.layout import GraphKeys

@@ -14,7 +14,7 @@ from langgraph.store.base import Item, get_text_at_path
 from statehouse_platform.lazy import cached_property
 
 from statehouse import StateResult
-from statehouse._shared.store_items import item_text
+from statehouse._shared.selection.store_items import item_text
 from statehouse._toolkit.batching import encoded
 from statehouse._values import converter
 from statehouse._values.embedding import COMPONENT_BYTES

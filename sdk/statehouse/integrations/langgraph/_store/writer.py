@@ -16,7 +16,7 @@ from statehouse import (
     PermissionDeniedError,
     StateResult,
 )
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.batching import batches
 from statehouse._values import codec
 from statehouse._values.names import fit_name

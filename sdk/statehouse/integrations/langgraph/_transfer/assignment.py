@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from statehouse import AsyncStatehouse
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value

@@ -8,7 +8,7 @@ from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
-from statehouse._shared import conditions, store_items
+from statehouse._shared.selection import conditions, store_items
 
 from statehouse_server.core.model import Kind
 from statehouse_server.core.pages import Column, Page, PageRow, Span, picked

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from string import punctuation
 from typing import Final, NamedTuple
 
-from statehouse._shared import words
+from statehouse._shared.selection import words
 from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 
 from statehouse_server.core.keys import agent_of

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse._shared.attachments import COMPONENT_BYTES, vectors_in
+from statehouse._shared.selection.attachments import COMPONENT_BYTES, vectors_in
 from statehouse_proto.v2.state_pb2 import NearestRequest, NearestResponse, Selected, UnrankedKeys
 
 from statehouse_server.core import limits
@@ -12,7 +12,7 @@ from statehouse_server.core.pages import Column, PageRow, Span, picked
 from statehouse_server.rpc.services.selections.source import Best, Hit, Part, Source, Steps
 
 if TYPE_CHECKING:
-    from statehouse._shared.cosines import Query
+    from statehouse._shared.selection.cosines import Query
 
 _BATCH_BYTES: Final = 192 * 1024
 """About so many bytes of vectors are scored at a time, or `_BATCH_RECORDS` records."""
@@ -57,7 +57,9 @@ def check_ranking(request: NearestRequest) -> None:
 
 
 def nearest(source: Source) -> Iterator[Part]:
-    from statehouse._shared.cosines import Query  # service.py has imported it in a thread.
+    from statehouse._shared.selection.cosines import (
+        Query,  # service.py has imported it in a thread.
+    )
 
     ranking = _Ranking(source, Query(source.selection.nearest.vector))
     for span in source.spans():

@@ -5,7 +5,7 @@ from collections.abc import Generator, Iterator, Sequence
 from itertools import groupby
 from typing import Any, Final
 
-from statehouse._shared import conditions, store_items
+from statehouse._shared.selection import conditions, store_items
 from statehouse_proto.v2.state_pb2 import Position, Selected
 
 from statehouse_server.core import limits

@@ -15,8 +15,8 @@ from threading import Lock
 from typing import Any, Final
 
 import msgspec
-from statehouse._shared import mcp_facts, store_items, words
-from statehouse._shared.conditions import as_fields
+from statehouse._shared.selection import mcp_facts, store_items, words
+from statehouse._shared.selection.conditions import as_fields
 from statehouse_proto.v2.state_pb2 import Selection
 
 from statehouse_server.core import limits

@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
-from statehouse._shared import conditions, words
+from statehouse._shared.selection import conditions, words
 from statehouse_proto.v2.state_pb2 import (
     NearestRequest,
     NearestResponse,
@@ -57,7 +57,7 @@ _PART_OVERHEAD_BYTES: Final = 256
 _POSITION_BYTES_MAX: Final = 4 * limits.NAME_BYTES_MAX
 
 _MODULES: Final = {
-    "nearest": "statehouse._shared.cosines",
+    "nearest": "statehouse._shared.selection.cosines",
     "keywords": "statehouse_server.rpc.services.selections.keywords",
 }
 """numpy and SQLite take memory that most nodes never need, and too long to import for the loop."""

@@ -16,8 +16,8 @@ from statehouse._client.session.retry import (
     next_attempt_timeout_s,
 )
 from statehouse._client.transport import status_codes
+from statehouse._client.transport.deadline import EXTENSION_S_MAX
 from statehouse._client.transport.failure import Certainty, FailedAttempt
-from statehouse._shared.deadline import EXTENSION_S_MAX
 from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import errors

@@ -24,7 +24,7 @@ from statehouse import (
     NotFoundError,
     Scan,
 )
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse._toolkit.batching import OPERATIONS_MAX, batches, query_bytes
 from statehouse.conversations._decoding.tagging import FRAMEWORK, STATUS
 from statehouse.conversations.model import THREAD_DELETED

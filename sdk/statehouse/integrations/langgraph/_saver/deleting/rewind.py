@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, ReplayEvent
-from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse._shared.backup.erasure_export import AFTER_REWRITE
 from statehouse.conversations._decoding.tagging import STATUS
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import AgentNotFoundError, LostValueError, TrimmedError

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from statehouse import AsyncStatehouse, AsyncTransaction
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs
 from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint

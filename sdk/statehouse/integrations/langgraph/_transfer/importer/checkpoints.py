@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations.model import IMPORT_REASON

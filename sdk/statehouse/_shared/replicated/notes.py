@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from msgspec import msgpack
 
-from statehouse._shared import markers
+from statehouse._shared.replicated import markers
 
 Extra = tuple[tuple[str, str], ...]
 """The entries of `extra`, sorted by name."""

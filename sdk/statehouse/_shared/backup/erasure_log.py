@@ -39,10 +39,10 @@ from statehouse_platform import IS_POSIX
 from statehouse_platform.files import lock, sync, sync_directory
 
 from statehouse._shared import text_files
-from statehouse._shared.backup_format import BackupError
-from statehouse._shared.backup_stream import Location, Pipe
-from statehouse._shared.erasure_export import ErasureExport, ErasureRecord, PolicyChange
-from statehouse._shared.object_store import ObjectPath
+from statehouse._shared.backup.backup_format import BackupError
+from statehouse._shared.backup.backup_stream import Location, Pipe
+from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecord, PolicyChange
+from statehouse._shared.backup.object_store import ObjectPath
 
 _FORMAT: Final = 1
 _LINE_START: Final = b'{"kind":"statehouse erasures","format":%d,' % _FORMAT

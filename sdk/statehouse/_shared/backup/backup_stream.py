@@ -16,7 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, Final
 
-from statehouse._shared.backup_format import (
+from statehouse._shared.backup.backup_format import (
     ADVICE,
     BLOCK_BYTES,
     MANIFEST_ENTRY,
@@ -29,7 +29,7 @@ from statehouse._shared.backup_format import (
     corrupt_source_error,
     parse_manifest,
 )
-from statehouse._shared.object_store import ObjectPath
+from statehouse._shared.backup.object_store import ObjectPath
 
 _METADATA_BYTES_MAX: Final = 64 * 1024 * 1024
 

@@ -6,7 +6,7 @@ The client's `mcp_server/memory.py` describes the format.
 import re
 from typing import Any, Final
 
-from statehouse._shared.words import text_of
+from statehouse._shared.selection.words import text_of
 
 FACT_PREFIX: Final = "fact/"
 GENERATED_KEY: Final = re.compile(

@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from urllib.parse import unquote
 
-from statehouse._shared.attachments import fields_of
-from statehouse._shared.names import RESERVED, is_shortened
-from statehouse._shared.words import text_of
+from statehouse._shared.selection.attachments import fields_of
+from statehouse._shared.selection.names import RESERVED, is_shortened
+from statehouse._shared.selection.words import text_of
 
 DETAILS: Final = "langgraph"
 """The field of an item's attachment that has its details."""

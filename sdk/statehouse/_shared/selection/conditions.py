@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from statehouse._shared.typed_text import comparable
+from statehouse._shared.selection.typed_text import comparable
 
 Condition = tuple[str, str, Any]
 """A field, an operator and its operand."""

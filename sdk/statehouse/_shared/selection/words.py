@@ -5,7 +5,7 @@ import re
 import unicodedata
 from typing import Any, Final, Literal, NamedTuple
 
-from statehouse._shared.names import RESERVED
+from statehouse._shared.selection.names import RESERVED
 
 QUERY_BYTES_MAX: Final = 64 * 1024
 """The rest of a longer query is ignored."""

@@ -1,6 +1,6 @@
 """A deadline is extended after a stall of the client, and only then."""
 
-from statehouse._shared.deadline import EXTENSION_S_MAX, LATENESS_S, Deadline
+from statehouse._client.transport.deadline import EXTENSION_S_MAX, LATENESS_S, Deadline
 
 
 def test_a_punctual_client_gets_no_extension():
