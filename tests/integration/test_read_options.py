@@ -5,7 +5,7 @@ from copy import copy
 
 import pytest
 from statehouse._client.session.session import Session
-from statehouse._toolkit.calls import blame_fields, replay_generation
+from statehouse._toolkit.reading import blame_fields, replay_generation
 from statehouse.conversations._threads.generations import commits_by_generation, replay_generations
 from statehouse.errors import ProtocolError
 from statehouse.models import Grant

@@ -31,7 +31,7 @@ from statehouse._shared.backup.erasure_export import AFTER_REWRITE
 from statehouse._shared.replicated.markers import EXPIRES_DELETED
 from statehouse._shared.replicated.name_boundary import cuts
 from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
-from statehouse._toolkit.calls import wait_for_earlier_erasures
+from statehouse._toolkit.erasing import wait_for_earlier_erasures
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE

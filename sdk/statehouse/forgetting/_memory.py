@@ -5,7 +5,7 @@ from typing import Any
 
 from statehouse import AsyncStatehouse
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse._toolkit.calls import examine_erasure
+from statehouse._toolkit.erasing import examine_erasure
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
 from statehouse.forgetting._customer.erasing import erase_versions

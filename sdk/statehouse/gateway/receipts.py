@@ -6,7 +6,7 @@ from typing import Annotated, Protocol, Self
 import msgspec
 
 from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.errors import GatewayError
 from statehouse.integrations._base.fence import Fence, Position

@@ -14,7 +14,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from statehouse._client.session.session import Session
-from statehouse._toolkit import calls as toolkit_calls
+from statehouse._toolkit import reading
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
 from statehouse.integrations.langgraph import _demo as demo
@@ -125,7 +125,7 @@ def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned,
     for owner, name in [
         (AsyncStatehouse, "impact"),
         (AsyncStatehouse, "replay"),
-        (toolkit_calls, "replay_generation"),
+        (reading, "replay_generation"),
     ]:
         method = getattr(owner, name)
 

@@ -415,7 +415,7 @@ class BackupJob:
 
     def _allow_for_cluster_clock(self) -> None:
         """Date the backup no later than the cluster does, whose clock dates commits and trims."""
-        from statehouse._toolkit.calls import cluster_time
+        from statehouse._toolkit.cluster import cluster_time
         from statehouse._toolkit.views import inline_view, run_inline
 
         clock = run_inline(cluster_time(inline_view(self._client)))

@@ -137,7 +137,7 @@ class Selection:
             after = keys[-1]
 
     def _count_keys(self) -> int:
-        from statehouse._toolkit.calls import count_keys  # Slow to import.
+        from statehouse._toolkit.selecting import count_keys  # Slow to import.
         from statehouse._toolkit.views import inline_view, run_inline
 
         view = inline_view(self.client)

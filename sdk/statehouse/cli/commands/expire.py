@@ -22,7 +22,7 @@ from statehouse.errors import InvalidRequestError, PermissionDeniedError, Stateh
 from statehouse.models.retention import RetentionPreview, RetentionRule
 
 if TYPE_CHECKING:
-    from statehouse._toolkit.calls import ClusterTime
+    from statehouse._toolkit.cluster import ClusterTime
     from statehouse.forgetting._expiry import ExpiryOutcome, ExpiryPlan
 
 _THREADS_SHOWN: Final = 20
@@ -171,7 +171,7 @@ def _filter(where: tuple[str, ...]) -> ThreadFilter:
 
 def _read_time(settings: Settings) -> "ClusterTime":
     """Return the cluster's time, and warn if it or this host's may be wrong."""
-    from statehouse._toolkit.calls import cluster_time
+    from statehouse._toolkit.cluster import cluster_time
     from statehouse._toolkit.views import inline_view, run_inline
 
     time = run_inline(cluster_time(inline_view(settings.client)))

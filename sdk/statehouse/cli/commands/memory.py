@@ -11,7 +11,8 @@ from statehouse import provenance
 from statehouse._shared import suggestions
 from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._values.formatting import counted, format_ts, format_value_summary, one_line
-from statehouse.cli.commands import retention, state, tracing
+from statehouse.cli.commands import state, tracing
+from statehouse.cli.commands.erase import describe_erasure
 from statehouse.cli.commands.period_revert import revert_period
 from statehouse.cli.commands.repair_preview import Preview, value_lines
 from statehouse.cli.common import output, value_input
@@ -178,7 +179,7 @@ def erase(settings: Settings, name: str, dry_run: bool, reason: str) -> None:
 
 
 def _erasure_lines(erasure: "MemoryErasure") -> Iterator[str]:
-    yield from retention.describe_erasure(erasure.status)
+    yield from describe_erasure(erasure.status)
     requests, is_dry_run = erasure.requests, erasure.status.dry_run
     if requests.threads:
         yield one_line(f"{'would erase' if is_dry_run else 'erased'} {requests.summary}")

@@ -66,7 +66,7 @@ def rollback(
 def _show_rollback(settings: Settings, plan: RollbackPlan) -> None:
     """Show a plan as a diff from now to its result, and fail if it is known not to commit."""
     # Slow to import.
-    from statehouse._toolkit.calls import check_rollback
+    from statehouse._toolkit.approved import check_rollback
     from statehouse.conversations._threads.redaction import for_display
     from statehouse.models.diff import Diff, KeyChange
 

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from statehouse import InvalidRequestError, NotFoundError, conversations
 from statehouse._shared.replicated import markers
-from statehouse._toolkit.calls import set_label_if_version
+from statehouse._toolkit.approved import set_label_if_version
 from statehouse.console import formatting, forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback

@@ -6,7 +6,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import InvalidRequestError, PermissionDeniedError
-from statehouse._toolkit.calls import examine_erasure
+from statehouse._toolkit.erasing import examine_erasure
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext

@@ -6,7 +6,7 @@ from typing import Any
 from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError, TooLargeError
-from statehouse._toolkit.calls import check_rollback
+from statehouse._toolkit.approved import check_rollback
 from statehouse.console import forms
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext

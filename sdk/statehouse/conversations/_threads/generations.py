@@ -37,7 +37,7 @@ async def replay_generations(
     with the events that it inherited. A caller who knows that the agent `was_never_removed` saves a
     request. `options` are further arguments of `replay`.
     """
-    from statehouse._toolkit.calls import replay_generation  # It loads gRPC.
+    from statehouse._toolkit.reading import replay_generation  # It loads gRPC.
 
     removals, at = [0], end_ts
     while not was_never_removed and (removed_at := await last_removal(client, agent_id, at)):

@@ -6,7 +6,7 @@ Decoding a thread takes many reads, so a search of all threads has two stages:
 2. `search_thread` decodes one of those, and applies the query to each of its texts.
 
 The first stage must never rule out a thread with a value in which the second would find something.
-Both decode texts with `statehouse._shared.selection.json_escapes`, and fold them with `text_folding`.
+Both decode texts with `_shared.selection.json_escapes`, and fold them with `text_folding`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import IO
 
 from statehouse import AsyncStatehouse
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse._toolkit.calls import require_one_cluster
+from statehouse._toolkit.cluster import require_one_cluster
 from statehouse._toolkit.private_files import replacing
 from statehouse._toolkit.views import run_blocking
 from statehouse.forgetting._access import selection

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from statehouse import AsyncLease, AsyncStatehouse
-from statehouse._toolkit.calls import erase_examined
+from statehouse._toolkit.erasing import erase_examined
 from statehouse.errors import (
     ConflictError,
     NotFoundError,

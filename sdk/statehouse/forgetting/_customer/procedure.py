@@ -59,11 +59,8 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse._toolkit.both_clients import for_both_clients
-from statehouse._toolkit.calls import (
-    require_one_cluster,
-    trimmed_history_deadline,
-    wait_for_earlier_erasures,
-)
+from statehouse._toolkit.cluster import require_one_cluster, trimmed_history_deadline
+from statehouse._toolkit.erasing import wait_for_earlier_erasures
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.errors import (
     InvalidRequestError,

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from statehouse import AsyncStatehouse
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.receipts import Receipt, ThreadPosition, require_current
 from statehouse.integrations._base.fence import Fence

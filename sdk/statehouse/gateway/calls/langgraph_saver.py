@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 
 from statehouse import InvalidRequestError
 from statehouse._shared.extras import requires_extra
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.calls.langgraph_inputs import RunSources, SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit

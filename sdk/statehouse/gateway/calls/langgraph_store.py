@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse._shared.extras import requires_extra
-from statehouse._toolkit.calls import Location
+from statehouse._toolkit.cluster import Location
 from statehouse._values.codec import parse_json
 from statehouse.gateway.call import Body, Call, Caller, Name
 from statehouse.gateway.calls.langgraph_inputs import (

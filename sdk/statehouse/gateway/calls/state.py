@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from statehouse import AsyncStatehouse, Get, StateResult, TooLargeError
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt

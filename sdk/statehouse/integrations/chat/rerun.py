@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._toolkit.batching import encoded
-from statehouse._toolkit.calls import ATTRIBUTES_KEY, refuse_rerun
+from statehouse._toolkit.reruns import ATTRIBUTES_KEY, refuse_rerun
 from statehouse._values.names import NAMES
 from statehouse.integrations.chat.layout import ITEMS, Details
 from statehouse.integrations.chat.messages import StoredMessage

@@ -18,7 +18,7 @@ from functools import wraps
 from typing import Any, Final, TypeVar, cast
 
 from statehouse import ConflictError, StateResult
-from statehouse._toolkit.calls import Agent, OutsideReads, Seen, Span, key_address, names_in
+from statehouse._toolkit.transactions import Agent, OutsideReads, Seen, Span, key_address, names_in
 
 _Read = TypeVar("_Read", bound=Callable[..., Awaitable[Any]])
 

@@ -13,7 +13,7 @@ from statehouse._client.algorithms.search import hints
 from statehouse._shared.selection.conditions import Condition
 from statehouse._shared.selection.mcp_facts import FACT_PREFIX, fact_in, fact_text
 from statehouse._toolkit.batching import batches
-from statehouse._toolkit.calls import Filter, Keys, newest_rows
+from statehouse._toolkit.selecting import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import fit_name, fit_prefix
 from statehouse.conversations._threads import recency

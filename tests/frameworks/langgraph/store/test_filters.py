@@ -15,7 +15,7 @@ from langgraph.store.base import PutOp
 from langgraph.store.postgres import PostgresStore
 from statehouse._client.session import session
 from statehouse._shared.selection.conditions import compile_conditions
-from statehouse._toolkit.calls import write_encoded
+from statehouse._toolkit.transactions import write_encoded
 from statehouse._values.codec import Encoded
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._store.filters import conditions_of

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from statehouse._toolkit.calls import ClusterTime
+from statehouse._toolkit.cluster import ClusterTime
 from statehouse.cli.commands import expire as command
 from statehouse.conversations import find_threads, tag_thread
 from statehouse.conversations._threads.filters import ThreadFilter

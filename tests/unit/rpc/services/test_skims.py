@@ -4,7 +4,7 @@ from itertools import groupby
 
 import pytest
 from statehouse._client.session.session import Session
-from statehouse._toolkit.calls import ALL_VALUES, NO_VALUES, Skim, read_skimmed
+from statehouse._toolkit.reading import ALL_VALUES, NO_VALUES, Skim, read_skimmed
 from statehouse.errors import HistoryRewrittenError, TrimmedError
 from statehouse_server.core.keys import Table
 from statehouse_server.rpc.services import exchange, skims

@@ -15,7 +15,7 @@ from langgraph.store.base import PutOp
 
 from statehouse import AsyncStatehouse, InvalidRequestError, StateResult
 from statehouse._client.algorithms.search.refusals import RefusedTextError
-from statehouse._toolkit.calls import Location, location_of
+from statehouse._toolkit.cluster import Location, location_of
 from statehouse.errors import EmbeddingError
 from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent

@@ -18,7 +18,7 @@ from statehouse import (
     PermissionDeniedError,
     StateResult,
 )
-from statehouse._toolkit.calls import Location, location_of
+from statehouse._toolkit.cluster import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED

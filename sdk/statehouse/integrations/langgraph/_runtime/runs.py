@@ -25,7 +25,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 
-from statehouse._toolkit.calls import Location
+from statehouse._toolkit.cluster import Location
 from statehouse.integrations._base.fence import Fence
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from statehouse import AsyncTransaction, StateResult
 from statehouse._shared.replicated import markers
-from statehouse._toolkit.calls import Location
+from statehouse._toolkit.cluster import Location
 from statehouse.conversations.model import CALLING_THREAD, STORE_WRITES
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX

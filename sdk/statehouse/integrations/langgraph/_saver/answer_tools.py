@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, StatehouseError
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.conversations._settings.answer_tools import (
     SETTINGS_AGENT,
     add_answer_tools,

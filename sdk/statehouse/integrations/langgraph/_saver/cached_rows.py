@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Self
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import ALL_VALUES, Skimmed, read_changed, read_encoded
+from statehouse._toolkit.reading import ALL_VALUES, Skimmed, read_changed, read_encoded
 from statehouse._values.codec import Encoded, encode
 from statehouse.models.state import us_of_datetime
 

@@ -4,7 +4,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple
 
 from statehouse import AsyncStatehouse
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.integrations._base.fence import Fence, Position
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._runtime.contract import check_before_load

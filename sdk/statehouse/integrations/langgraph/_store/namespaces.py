@@ -10,7 +10,7 @@ from typing import Final
 from langgraph.store.base import ListNamespacesOp
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse._toolkit.calls import list_paths
+from statehouse._toolkit.selecting import list_paths
 from statehouse._values.names import is_shortened
 from statehouse.integrations.langgraph._store.filters import matches
 from statehouse.integrations.langgraph._store.items import StoredItem

@@ -9,7 +9,7 @@ from langgraph.store.base import SearchOp
 from statehouse import AsyncStatehouse, StateResult
 from statehouse._client.algorithms.search import hints
 from statehouse._shared.selection.conditions import compile_conditions
-from statehouse._toolkit.calls import search_agents
+from statehouse._toolkit.selecting import search_agents
 from statehouse.integrations.langgraph._store import reader
 from statehouse.integrations.langgraph._store.filters import conditions_of
 from statehouse.integrations.langgraph._store.index import StoreIndex

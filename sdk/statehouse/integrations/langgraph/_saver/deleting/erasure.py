@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, ConflictError, Get, NotFoundError, Scan
-from statehouse._toolkit.calls import live_forks
+from statehouse._toolkit.erasing import live_forks
 from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import AgentNotFoundError, IncompleteDeletionError, InvalidRequestError
 from statehouse.integrations._base.conflicts import retry_conflicts

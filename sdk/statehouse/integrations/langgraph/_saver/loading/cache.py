@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse._toolkit.calls import ALL_VALUES, NO_VALUES, location_of
+from statehouse._toolkit.cluster import location_of
+from statehouse._toolkit.reading import ALL_VALUES, NO_VALUES
 from statehouse._values.cache import Cache, Partition
 from statehouse.integrations.langgraph._decoder.unfinished_copies import (
     check_not_unfinished_copy,

@@ -16,7 +16,7 @@ from typing import Any, Final
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Get, Scan
-from statehouse._toolkit.calls import ALL_VALUES, NO_VALUES, Skim, read_skimmed
+from statehouse._toolkit.reading import ALL_VALUES, NO_VALUES, Skim, read_skimmed
 from statehouse._values import layouts
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys

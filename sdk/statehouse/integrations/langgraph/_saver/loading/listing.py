@@ -10,7 +10,7 @@ from langgraph.checkpoint.base import get_checkpoint_id
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._shared.selection.conditions import contains, field_at
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import ALL_VALUES, Skim, Skimmed, read_skimmed
+from statehouse._toolkit.reading import ALL_VALUES, Skim, Skimmed, read_skimmed
 from statehouse._values import layouts
 from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,

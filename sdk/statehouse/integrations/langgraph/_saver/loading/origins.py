@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from statehouse import AsyncStatehouse, Get
-from statehouse._toolkit.calls import NO_VALUES
+from statehouse._toolkit.reading import NO_VALUES
 from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.models.history import Lineage

@@ -15,7 +15,7 @@ from langgraph.checkpoint.base import (
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._toolkit.batching import batches, query_bytes
-from statehouse._toolkit.calls import (
+from statehouse._toolkit.reading import (
     ALL_VALUES,
     NO_VALUES,
     Skim,

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from statehouse import AsyncStatehouse, ConflictError
-from statehouse._toolkit.calls import location_of
+from statehouse._toolkit.cluster import location_of
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._format.layout import STOPPED, GraphKeys

@@ -5,7 +5,8 @@ from typing import Any
 
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._toolkit.batching import to_bytes
-from statehouse._toolkit.calls import location_of, write_encoded
+from statehouse._toolkit.cluster import location_of
+from statehouse._toolkit.transactions import write_encoded
 from statehouse.integrations.langgraph._format.layout import OWNERSHIP, GraphKeys, Packed
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS, Inputs
 from statehouse.integrations.langgraph._saver.checkpoint import GraphState

@@ -1,0 +1,74 @@
+"""Lists, counts and searches that the node selects, also across agents."""
+
+from typing import Any, NamedTuple
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._client.aio.client import AsyncStatehouse
+from statehouse._client.calls import (
+    selection,
+)
+from statehouse._client.calls.search import search
+from statehouse._client.calls.selection import Filter as Filter
+from statehouse._client.calls.selection import Name, Row
+from statehouse._client.wire import requests
+from statehouse._toolkit.views import scope_of, session_of
+from statehouse.models.search import SearchHit
+
+
+class Keys(NamedTuple):
+    """The keys with a prefix, in one agent or in all readable agents whose ids begin alike.
+
+    `only_items` leaves out the keys that are no items of a LangGraph store.
+    """
+
+    agent_id: str
+    prefix: str
+    is_agent_prefix: bool = False
+    only_items: bool = False
+
+
+async def newest_rows(
+    client: AsyncStatehouse, keys: Keys, filter: Filter, offset: int, limit: int
+) -> list[Row]:
+    """Return a page of the records that a filter selects, the most recently updated first."""
+    request = _selection(client, keys, only_items=keys.only_items, newest=True)
+    page = requests.checked_number(offset, "offset"), requests.checked_number(limit, "limit")
+    return await session_of(client).run(selection.rows, request, filter, *page)
+
+
+async def list_paths(
+    client: AsyncStatehouse, keys: Keys, delimiter: str, after: Name | None, limit: int
+) -> tuple[list[Name], bool]:
+    """Like `list_keys` with a delimiter, but with each path's agent, and whether more follow."""
+    limit = requests.checked_number(limit, "limit")
+    position = after and {"agent_id": after[0], "key": after[1]}
+    request = _selection(client, keys, delimiter=delimiter, after=position, limit=limit)
+    return await session_of(client).run(selection.paths, request)
+
+
+async def count_keys(client: AsyncStatehouse, agent_id: str, prefix: str, at: int) -> int:
+    """Return how many of an agent's keys with a prefix had a value at a commit."""
+    scan = scope_of(client).request(state.ScanRequest, prefix=prefix, at=at)
+    request = selection.selecting(scan, agent_id, count=True)
+    response: state.ScanResponse = await session_of(client).run(selection.select, request)
+    return response.selected.count
+
+
+def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.ScanRequest:
+    scan = scope_of(client).request(state.ScanRequest, prefix=keys.prefix, at=None)
+    return selection.selecting(scan, keys.agent_id, is_agent_prefix=keys.is_agent_prefix, **fields)
+
+
+async def search_agents(
+    client: AsyncStatehouse, agent_prefix: str, query: str, **options: Any
+) -> list[tuple[str, SearchHit]] | None:
+    """Like `client.search`, in all agents with a prefix. Each hit comes with its agent.
+
+    Return None if the node cannot rank them, so that each must be searched by itself.
+    """
+    scope = scope_of(client)
+    request = search.Search(
+        scope.namespace, agent_prefix, query, verified=scope.verified, **options
+    )
+    return await session_of(client).run(search.search_agents, request, scope.at(None))
