@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: scripts/test
-      - run: scripts/test -n auto tests/unit tests/integration/test_{sdk,async_sdk,cli}.py
+      - run: scripts/test -n auto tests/unit tests/integration/{client/test_sdk,client/test_async_sdk,cli/test_cli}.py
       - run: scripts/check
 
   # Only the client runs on Windows, so its tests use a fake cluster.

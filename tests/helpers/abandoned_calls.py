@@ -1,6 +1,6 @@
 """The calls that hold or clean up something, and what must be true after each was abandoned.
 
-`TABLE` drives tests/integration/test_abandoned_calls.py, with either client. A row is made anew for
+`TABLE` drives the integration test of the same name, with either client. A row is made anew for
 each interruption: `prepare`, then the interrupted `call`, then `go_on` with the same objects.
 
 Usage, for Ctrl-C: abandoned_calls.py URL AGENT ROW. Prints the number of interruptions.

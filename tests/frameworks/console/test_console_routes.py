@@ -3,7 +3,7 @@
 `ROWS` has a row for each route, and a route without a row fails. test_console_forms.py does the
 same for POST. A row's limits are the lengths of its pages, which are lowered here. The limits
 within one commit, step or thread's heading are tested at their real values, in
-test_console_thread_limits.py and tests/integration/test_console_limits.py.
+test_console_thread_limits.py and tests/integration/console/test_console_limits.py.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Which clocks outvote the leader's. tests/integration/test_clock_accidents.py has the effects."""
+"""Which clocks outvote the leader's. The integration test of clock accidents has the effects."""
 
 import pytest
 from statehouse_cluster.interfaces import ClockOffset

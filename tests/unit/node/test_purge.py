@@ -1,4 +1,4 @@
-"""When a node purges trimmed history. tests/integration/test_purge.py has real journals."""
+"""When a node purges trimmed history. tests/integration/erasure/test_purge.py has real journals."""
 
 import asyncio
 import os

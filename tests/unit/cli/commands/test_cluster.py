@@ -1,4 +1,4 @@
-"""Cluster status and membership commands. tests/integration/test_cli.py changes real clusters."""
+"""Cluster status and membership commands. tests/integration/cli changes real clusters."""
 
 import json
 from dataclasses import replace

@@ -10,7 +10,7 @@ import pytest
 from statehouse._shared.backup import erasure_log
 from statehouse._shared.backup.backup_format import Reader, Writer
 from statehouse._shared.backup.object_store import ObjectStoreError
-from statehouse.cli.commands import erasure_log
+from statehouse.cli.commands import erasure_log as command
 from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
 
@@ -60,7 +60,7 @@ def test_follower_loses_and_repeats_nothing(ctl, client, ts, fail, tmp_path, mon
 
     steps = seconds()
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: next(steps))
-    monkeypatch.setattr(erasure_log, "time", clock)
+    monkeypatch.setattr(command, "time", clock)
     result = ctl("erasures", "--follow", log)
     assert all(f"retrying: {reason}" in result.err for reason in ("no leader", "timed out"))
     assert [commit for commit in logged_commits(log) if commit > ts(0)] == commits
@@ -135,7 +135,7 @@ def test_follower_goes_on_if_it_cannot_report(ctl, client, fail, tmp_path, monke
 
     steps = seconds()
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: next(steps))
-    monkeypatch.setattr(erasure_log, "time", clock)
+    monkeypatch.setattr(command, "time", clock)
     fail(type(client.cluster), "record_erasure_export", StatehouseError("needs upgrading"))
     assert ctl("erasures", "--follow", log).err.count("needs upgrading") == 1
     assert logged_commits(log)[-1:] == commits
@@ -237,7 +237,7 @@ def test_a_follower_alone_keeps_its_file_short_and_complete(ctl, client, tmp_pat
 
     steps = hours()
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=lambda _: next(steps))
-    monkeypatch.setattr(erasure_log, "time", clock)
+    monkeypatch.setattr(command, "time", clock)
     monkeypatch.setattr(erasure_log, "_SPARE_LINES_MAX", 10)
     ctl("erasures", "--follow", log)
     assert now_s == 60 * 3600

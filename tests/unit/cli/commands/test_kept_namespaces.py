@@ -1,4 +1,4 @@
-"""`verify --keep`. tests/integration/test_witnessing.py uses it against a forger."""
+"""`verify --keep`. tests/integration/access/test_witnessing.py uses it against a forger."""
 
 import json
 from pathlib import Path

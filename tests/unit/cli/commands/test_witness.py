@@ -1,4 +1,4 @@
-"""The witness file. tests/integration/test_witnessing.py uses one against a forger."""
+"""The witness file. tests/integration/access/test_witnessing.py uses one against a forger."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -17,7 +17,7 @@ def run(module, *arguments):
 
 
 def test_a_new_order_does_not_get_the_idempotency_key_of_a_lost_one(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/sdk/watches.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/sdk/watches.md").read_text("utf-8")
     (code,) = [block for block in page.split("```") if "def run_mailer" in block]
     recipe, delivered = {}, {}
     exec(code.removeprefix("python"), recipe)

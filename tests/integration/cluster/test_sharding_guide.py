@@ -12,7 +12,7 @@ from tests.helpers.markers import read_files
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/sharding.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/sharding.md"
 
 
 def populate(url, namespace):

@@ -20,7 +20,7 @@ from tests.helpers.console import Browser, running_console
 from tests.helpers.corruption import corrupt_largest_table
 from tests.helpers.small_disk import MIB, fill, on_small_disk, small_disk_node
 from tests.helpers.waiting import eventually
-from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_values
+from tests.integration.node.full_disks import WAIT_S, is_rejected_as_full, write_values
 
 
 def ctl(url, *arguments):

@@ -15,7 +15,7 @@ from statehouse.testing.processes import free_base_port
 from statehouse import Statehouse
 from tests.helpers import members
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
+SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "local_cluster.py"
 STEPS = 30
 NODES_MAX = 10
 

@@ -93,7 +93,7 @@ def test_a_call_can_be_cancelled_at_every_await(cluster, agent_id, name, library
 )
 def test_a_call_can_be_interrupted_by_ctrl_c_anywhere(cluster, agent_id, name):
     command = [sys.executable, "-m", abandoned_calls.__name__, cluster.endpoints, agent_id, name]
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     result = subprocess.run(command, capture_output=True, text=True, timeout=890, cwd=root)
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
     assert int(result.stdout) > 5

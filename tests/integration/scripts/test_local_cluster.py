@@ -27,7 +27,7 @@ from statehouse import Statehouse
 from tests.helpers import markdown, members
 from tests.helpers.waiting import eventually
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
+SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "local_cluster.py"
 
 
 def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:

@@ -134,7 +134,7 @@ def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
     environment = {
         **os.environ,
         "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
+        "PYTHONPATH": str(Path(__file__).resolve().parents[3]),
         "STATEHOUSE_URL": cluster.endpoints,
     }
     replacements = {"/opt/statehouse/bin/pip": "pip"}

@@ -20,7 +20,7 @@ from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-SCRIPT = Path(__file__).parents[2] / "deploy" / "systemd" / "statehouse-backup"
+SCRIPT = Path(__file__).parents[3] / "deploy" / "systemd" / "statehouse-backup"
 PREFIX = "s3://backups/prod"
 
 

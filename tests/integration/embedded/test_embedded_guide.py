@@ -16,7 +16,7 @@ from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/embedded.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/embedded.md"
 
 
 def history(url):

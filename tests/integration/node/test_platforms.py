@@ -17,7 +17,7 @@ from tests.helpers.platforms import python_path
 
 pytestmark = pytest.mark.linux
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 TEXT = "café ← 水 🙂"
 
 FAILOVER_SCRIPT = """

@@ -289,7 +289,7 @@ with Statehouse(sys.argv[1], namespace=sys.argv[2]) as client:
 
 @pytest.mark.network
 def test_the_documented_worker_finishes_its_event_after_sigterm(cluster, agent_id):
-    page = (Path(__file__).parents[2] / "docs/sdk/watches.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/sdk/watches.md").read_text("utf-8")
     (recipe,) = [block for block in page.split("```") if "def run_mailer" in block]
     program = recipe.removeprefix("python") + STOPPED_MAILER
     with Statehouse(cluster.endpoints, namespace=agent_id) as client:

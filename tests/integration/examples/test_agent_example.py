@@ -11,7 +11,7 @@ import pytest
 
 from statehouse import Statehouse
 
-AGENT = Path(__file__).resolve().parents[2] / "examples" / "agent_research" / "agent.py"
+AGENT = Path(__file__).resolve().parents[3] / "examples" / "agent_research" / "agent.py"
 QUESTION = "How many lines of Python?"
 
 

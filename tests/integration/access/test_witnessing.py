@@ -33,7 +33,7 @@ from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-GUIDE = Path(__file__).parents[2] / "docs/auditing.md"
+GUIDE = Path(__file__).parents[3] / "docs/auditing.md"
 A_DAY_LATER = "import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + 86_400 * 10**9\n"
 
 

@@ -23,7 +23,7 @@ from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, arbitrary_conten
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
 
 MIB = 1024 * 1024
-SCRIPT = Path(__file__).parents[2] / "deploy" / "systemd" / "statehouse-backup"
+SCRIPT = Path(__file__).parents[3] / "deploy" / "systemd" / "statehouse-backup"
 
 
 @pytest.fixture(scope="module")

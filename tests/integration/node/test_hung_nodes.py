@@ -23,7 +23,7 @@ from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.extended, pytest.mark.linux]
 
-MONITORING_DIR = Path(__file__).resolve().parents[2] / "deploy" / "monitoring"
+MONITORING_DIR = Path(__file__).resolve().parents[3] / "deploy" / "monitoring"
 OUTAGES = "Statehouse(Down|NoLeader|QuorumAtRisk|MemberDown|LinkDown|Node.*|ReplicationLag)"
 
 

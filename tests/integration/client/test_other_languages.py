@@ -11,7 +11,7 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 PAGE = "docs/other-languages.md"
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.slow

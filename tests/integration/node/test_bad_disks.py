@@ -21,7 +21,7 @@ from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.helpers.machines import section
 from tests.helpers.small_disk import fill, small_disk_node
 from tests.helpers.waiting import eventually
-from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_values
+from tests.integration.node.full_disks import WAIT_S, is_rejected_as_full, write_values
 
 MIB = 1024 * 1024
 

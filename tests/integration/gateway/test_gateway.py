@@ -26,7 +26,7 @@ from tests.helpers.commits import assert_nothing_written
 from tests.helpers.console import Browser
 from tests.helpers.gateway import Gateway, put, running_gateway
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 INVALID = (400, "InvalidRequest", "no")
 CONFLICT = (409, "Conflict", "no")
