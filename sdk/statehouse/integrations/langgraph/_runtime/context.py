@@ -94,7 +94,7 @@ def task_in(config: Config) -> GraphTask | None:
         path=settings.get("checkpoint_ns", ""),
         checkpoints={ns: checkpoint_id for checkpoint_id, ns in by_id.items()},
         saver=settings.get(_CHECKPOINTER),
-        durability=settings.get(_DURABILITY),
+        durability=durability_of(config),
         is_running=runs.is_running(task_id),
         config=config,
     )
@@ -108,6 +108,11 @@ def settings_of(config: Config) -> Mapping[str, Any]:
 def is_run(config: Config) -> bool:
     """Return whether LangGraph made a config for a run. Otherwise it is the application's own."""
     return _RUNTIME in settings_of(config)
+
+
+def durability_of(config: Config) -> str | None:
+    """Return the `durability=` that a run, or one that encloses it, was given."""
+    return settings_of(config).get(_DURABILITY)
 
 
 def is_from_task(config: Config) -> bool:

@@ -17,6 +17,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._shared.extras import FRAMEWORK_VERSIONS, upgrade_advice
 from statehouse._toolkit.views import run_blocking
+from statehouse.integrations.langgraph._format.layout import BRANCH
 from statehouse.integrations.langgraph._runtime import context, runs
 
 SUPPORTED_VERSIONS: Final = "langgraph" + FRAMEWORK_VERSIONS["langgraph"]["langgraph"]
@@ -45,9 +46,10 @@ class _Probe(InMemorySaver):
             self.seen["load"] = config
         return super().get_tuple(config)
 
-    def put(self, config: Any, *args: Any, **kwargs: Any) -> Any:
+    def put(self, config: Any, checkpoint: Any, *args: Any, **kwargs: Any) -> Any:
         self.seen["put"] = config
-        return super().put(config, *args, **kwargs)
+        self.seen.setdefault("checkpoints", []).append(checkpoint)
+        return super().put(config, checkpoint, *args, **kwargs)
 
     def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
         self.seen[task_id] = config
@@ -143,7 +145,8 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
         ),
         "a task's checkpoint": task.checkpoints == {"": checkpoint_id},
         "a task's path": task.path == f"node:{task.id}",
-        "a task's durability": task.durability == "sync",
+        "a run's durability": all(context.durability_of(config) == "sync" for config in configs),
+        "a step's triggers": f"{BRANCH}node" in seen["checkpoints"][1]["updated_channels"],
         "a task's state": seen["state"] == _NAME,
         "a task's start": task.is_running,
         "the start of a @task": seen["function"],

@@ -76,6 +76,8 @@ class Checkpoint:
     """Channels that its metadata leaves out, but that a reader may rebuild; see `rebuilt.py`."""
     carried_at: int = 0
     """If values were read from the parent and carried over: a commit_ts before that read."""
+    kept: frozenset[tuple[str, Any]] = frozenset()
+    """The channels, with their versions, that keep the parent's value; see `next_step.py`."""
 
     @property
     def id(self) -> str:

@@ -41,10 +41,12 @@ from statehouse.integrations.langgraph._saver.tagging import labels_of, no_tag
 from statehouse.integrations.langgraph._saver.users import run_users
 from statehouse.integrations.langgraph._saver.writing import reasons, writer
 from statehouse.integrations.langgraph._saver.writing.attempt import Put
+from statehouse.integrations.langgraph._saver.writing.draft import dump_changed
 from statehouse.integrations.langgraph._saver.writing.group_commit import (
     CheckpointCommit,
     takes_results,
 )
+from statehouse.integrations.langgraph._saver.writing.next_step import without_later_edits
 from statehouse.integrations.langgraph._saver.writing.steps import PackedTask
 
 _Result = TypeVar("_Result")
@@ -70,6 +72,8 @@ async def put_checkpoint(
     labels, run_fields = _labels_of_run(graph, config, full_metadata, run)
     content = checkpoint | run_fields if run_fields else checkpoint
     new = Checkpoint(content, full_metadata, parent_id, new_versions).with_small_metadata(codec)
+    new = without_later_edits(config, new)
+    changed = dump_changed(codec, new, parts.cache.get(graph))
     recorder = _commit_recorder(client, codec, parts, graph, run)
     abandoned = await recorder.add_checkpoint(checkpoint["id"]) if recorder else ()
     inputs = steps.checkpoint_inputs(graph, new, abandoned)
@@ -89,6 +93,7 @@ async def put_checkpoint(
         tagger=parts.tagger,
         graph=graph,
         checkpoint=new,
+        changed=changed,
         labels=labels,
         run=run,
         read_versions=partial(steps.required_versions, client, graph, parent_id),

@@ -51,7 +51,7 @@ def draft_of(number, values, *, state=None, metadata=None, changed=None, codec=C
     parent_id = str(number - 1) if number > 1 else None
     changed = values if changed is None else changed
     new = Checkpoint(content, metadata or {"source": "loop"}, parent_id, changed)
-    return serialize(codec, new, values, state)
+    return serialize(codec, new, values, state, {})
 
 
 def cached(state, **options):

@@ -1,6 +1,6 @@
 """One attempt of the saver to store a checkpoint: `Base`, `plan`, `commit`. See README.md."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -32,6 +32,7 @@ from statehouse.integrations.langgraph._saver.writing.base import (
     read_base,
 )
 from statehouse.integrations.langgraph._saver.writing.plan import plan
+from statehouse.integrations.langgraph._saver.writing.untouched import Dumped
 
 
 class Put(Struct, frozen=True, kw_only=True):
@@ -44,6 +45,7 @@ class Put(Struct, frozen=True, kw_only=True):
         tagger: The saver's tagger.
         graph: The graph or subgraph that the checkpoint belongs to.
         checkpoint: The checkpoint as LangGraph gave it.
+        changed: Its values that have a new version, as they were when the put began.
         labels: What its thread is to be found by.
         run: The run that it belongs to, if any.
         read_versions: Returns the versions that keys must have, if the parent is not cached.
@@ -56,6 +58,7 @@ class Put(Struct, frozen=True, kw_only=True):
     tagger: Tagger
     graph: GraphKeys
     checkpoint: Checkpoint
+    changed: Mapping[str, Dumped]
     labels: Labels
     run: FencedRun | None
     read_versions: Callable[[], Awaitable[dict[str, int]]]
@@ -76,7 +79,7 @@ class Put(Struct, frozen=True, kw_only=True):
         tag = await self._tag_for(parent, new)
         new = (await undeclared.carry_over(parent, codec, new)).inheriting(inherited)
         try:
-            planned = plan(graph, *await read_base(parent, codec, new, guards))
+            planned = plan(graph, *await read_base(parent, codec, new, guards, self.changed))
             return await writer.commit(
                 client, planned, self.begin, self.inputs, tag, self.add_requests
             )

@@ -77,9 +77,15 @@ class Base:
 
 
 async def read_base(
-    parent: Parent, codec: Codec, new: Checkpoint, guards: Guards = NO_GUARDS
+    parent: Parent,
+    codec: Codec,
+    new: Checkpoint,
+    guards: Guards = NO_GUARDS,
+    changed: Mapping[str, untouched.Dumped] | None = None,
 ) -> tuple[Base, Draft]:
     """Return the arguments of `plan`. The serialized values decide which chunks are worth a read.
+
+    `changed` is the result of `dump_changed`, if the caller has it.
 
     Raises:
         LostValueError: The checkpoint builds on one that was deleted or trimmed.
@@ -88,7 +94,7 @@ async def read_base(
     values, appends = await transcripts.prepare(
         parent.client, codec, parent.graph, parent.id, new.content, new.changed
     )
-    draft = serialize(codec, new, values, parent.state)
+    draft = serialize(codec, new, values, parent.state, changed or {})
     if parent.state is None:
         stored = await _read_values(parent, codec, draft)
     else:

@@ -7,7 +7,8 @@ from statehouse.integrations.langgraph._format.layout import Serialized
 from statehouse.integrations.langgraph._saver import message_lists
 from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, GraphState
 from statehouse.integrations.langgraph._saver.records import Codec
-from statehouse.integrations.langgraph._saver.writing.untouched import Candidate
+from statehouse.integrations.langgraph._saver.transcripts import is_transcript
+from statehouse.integrations.langgraph._saver.writing.untouched import Dumped
 
 
 class Draft(NamedTuple):
@@ -17,7 +18,7 @@ class Draft(NamedTuple):
         checkpoint: The checkpoint.
         metadata: Its metadata, in the form for the record.
         digests: The `Codec.plaintext_digest` of each channel that has a value.
-        values: Those values, except encrypted ones whose digest shows that they are stored.
+        values: Those values, except the ones that are known to be stored.
         messages: The known messages of each channel.
         candidates: The values without a new version, which loading alone may have changed.
     """
@@ -27,32 +28,60 @@ class Draft(NamedTuple):
     digests: dict[str, bytes | None]
     values: dict[str, Serialized]
     messages: dict[str, message_lists.Known]
-    candidates: dict[str, Candidate]
+    candidates: dict[str, Dumped]
+
+
+def dump_changed(codec: Codec, new: Checkpoint, state: GraphState | None) -> dict[str, Dumped]:
+    """Serialize the values that have a new version.
+
+    A put does this once, before its first call: the next step may edit them while it waits.
+    """
+    known = {} if state is None else state.messages
+    return {
+        name: _dump(codec, value, codec.plaintext_digest(value), known.get(name, {}))
+        for name, value in new.values.items()
+        if name in new.changed and not isinstance(value, Serialized) and not is_transcript(value)
+    }
 
 
 def serialize(
-    codec: Codec, new: Checkpoint, values: Mapping[str, Any], state: GraphState | None
+    codec: Codec,
+    new: Checkpoint,
+    values: Mapping[str, Any],
+    state: GraphState | None,
+    changed: Mapping[str, Dumped],
 ) -> Draft:
     """Serialize a checkpoint, given its values with pointers in place of transcripts.
 
-    Values are compared, not their versions: an application may edit one and keep its version.
+    `changed` has the values that are serialized already. The others may have been edited although
+    they keep their version, so they are compared, unless they are in `Checkpoint.kept`.
     """
     before = {} if state is None else state.channels
     known = {} if state is None else state.messages
-    digests, serialized, messages = dict[str, bytes | None](), {}, {}
-    candidates: dict[str, Candidate] = {}
+    kept = () if state is None else dict(new.kept & state.value_versions)
+    draft = Draft(new, codec.plain(new.metadata), {}, {}, {}, {})
     for name, content in values.items():
+        if name in kept:
+            draft.digests[name], draft.messages[name] = before[name][0], known.get(name, {})
+            continue
         if isinstance(content, Serialized):
-            digests[name], serialized[name] = None, content
+            draft.digests[name], draft.values[name] = None, content
             continue
-        digest = digests[name] = codec.plaintext_digest(content)
-        is_equal = digest is not None and name in before and digest == before[name][0]
-        is_written = new.writes(name)
-        # A value that is written again is encrypted again, because that is how a key is retired.
-        if is_equal and not is_written:
-            continue
-        kind, data, messages[name] = message_lists.dumps(codec, content, known.get(name, {}))
-        value = serialized[name] = Serialized(kind, data)
-        if codec.builds_objects and not is_written:
-            candidates[name] = Candidate(value, digest, messages[name], is_none=content is None)
-    return Draft(new, codec.plain(new.metadata), digests, serialized, messages, candidates)
+        dumped = changed.get(name)
+        if dumped is None:
+            digest = draft.digests[name] = codec.plaintext_digest(content)
+            is_equal = digest is not None and name in before and digest == before[name][0]
+            is_written = new.writes(name)
+            # A value that is written again is encrypted again: that is how a key is retired.
+            if is_equal and not is_written:
+                continue
+            dumped = _dump(codec, content, digest, known.get(name, {}))
+            if codec.builds_objects and not is_written:
+                draft.candidates[name] = dumped
+        draft.values[name], draft.digests[name], draft.messages[name], _ = dumped
+    return draft
+
+
+def _dump(codec: Codec, value: Any, digest: bytes | None, known: message_lists.Known) -> Dumped:
+    kind, data, messages = message_lists.dumps(codec, value, known)
+    return Dumped(Serialized(kind, data), digest, messages, is_none=value is None)

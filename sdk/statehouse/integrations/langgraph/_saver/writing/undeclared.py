@@ -61,12 +61,14 @@ async def carry_over(parent: Parent, codec: Codec, new: Checkpoint) -> Checkpoin
     """Add the parent's values that a checkpoint lacks although their versions are unchanged.
 
     They stay serialized, because this program may lack their classes. If the parent is cached,
-    nothing is read unless there is such a value.
+    nothing is read unless there is such a value. If not, those of `Checkpoint.kept` are taken too.
     """
     # Unlisted delta channels are only inferred, which is no reason to drop a value.
     values, deltas, state = new.values, new.deltas - new.unlisted_deltas, parent.state
     missing = {(name, version) for name, version in new.versions.items() if name not in values}
-    if state is not None:
+    if state is None:
+        missing |= new.kept
+    else:
         # Snapshots can be large, so do not read one that its first bytes already give away.
         snapshots = {
             name

@@ -22,8 +22,8 @@ from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 _SIBLING_BATCH_SIZE: Final = 20
 
 
-class Candidate(NamedTuple):
-    """A new checkpoint's value of a channel that has no new version."""
+class Dumped(NamedTuple):
+    """A new checkpoint's value of a channel, in bytes."""
 
     value: Serialized
     digest: bytes | None
@@ -55,7 +55,7 @@ class Candidate(NamedTuple):
 
 
 async def read_originals(
-    parent: Parent, codec: Codec, new: Checkpoint, candidates: Mapping[str, Candidate]
+    parent: Parent, codec: Codec, new: Checkpoint, candidates: Mapping[str, Dumped]
 ) -> tuple[dict[str, Serialized], int]:
     """Return the stored bytes of each value that differs from them only by being loaded.
 
