@@ -309,6 +309,11 @@ function callerOf(
   return caller.hasReturned(task) ? undefined : caller;
 }
 
+/** Return the `durability` that a run, or one that encloses it, was given. */
+export function durabilityOf(config: RunnableConfig): unknown {
+  return Reflect.get(config, "durability") ?? config.configurable?.__pregel_durability;
+}
+
 /** Return the task that a config was made for. Only this module reads LangGraph's private keys. */
 export function taskOf({ configurable = {} }: RunnableConfig): Task | undefined {
   const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = configurable;

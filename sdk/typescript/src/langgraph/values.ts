@@ -50,12 +50,22 @@ export class Codec {
     return { kind, data: toBase64(bytes), ...(is_buffer && { is_buffer }) };
   }
 
-  /** Serialize channels. A list is split into its items, so that it is stored incrementally. */
-  async dumpChannels(channels: [string, unknown][], parent: Values | undefined): Promise<Values> {
+  /**
+   * Serialize channels, except those that are `kept` as the parent has them.
+   *
+   * A list is split into its items, so that it is stored incrementally.
+   */
+  async dumpChannels(
+    channels: [string, unknown][],
+    parent: Values | undefined,
+    kept: readonly string[] = [],
+  ): Promise<Values> {
     const dump = async ([name, value]: [string, unknown]): Promise<[string, SerializedValue]> => {
+      const stored = parent?.get(name);
+      if (stored && kept.includes(name)) return [name, stored];
       const whole = await this.dump(value, name);
       if (!this.#isDefault || !whole.text?.startsWith("[")) return [name, whole];
-      return [name, { items: itemsOf(whole.text, parent?.get(name)?.items ?? []) }];
+      return [name, { items: itemsOf(whole.text, stored?.items ?? []) }];
     };
     return new Map(await Promise.all(channels.map(dump)));
   }
@@ -125,7 +135,7 @@ type Changes = Pick<RequestOf<"langgraph/checkpoints/put">, "values" | "appended
 /**
  * Describe values by how they differ from the parent checkpoint's.
  *
- * This compares content, never versions or identity: applications change messages in place.
+ * This compares content, never identity: applications change messages in place.
  */
 export function changesOf(values: Values, parent: Values): Changes {
   const whole: [string, SerializedValue][] = [];
