@@ -120,7 +120,7 @@ class Sessions:
         session = self._session(client_id)
         if session is None:
             return _too_old(sequence) if submission.born_at < self.floor else None
-        if session.user != submission.user and session.user and submission.user:
+        if _is_other_users(session, submission.user):
             return _OTHER_USER_REJECTION
         if sequence > session.highest:
             return None
@@ -130,6 +130,17 @@ class Sessions:
         if stored_result is None and sequence <= session.expired:
             return _too_old(sequence)
         return stored_result
+
+    def last_result(
+        self, client_id: bytes, born_at: int, user: str
+    ) -> StoredResult | Rejected | None:
+        """Like `find_result`, for the client's highest sequence. It serves a read."""
+        session = self._session(client_id)
+        if session is None:
+            return _too_old(1) if born_at < self.floor else None
+        if _is_other_users(session, user):
+            return _OTHER_USER_REJECTION
+        return self._search(client_id, session.highest) or _too_old(session.highest)
 
     def remember(
         self,
@@ -317,6 +328,10 @@ class Sessions:
                 puts.append((Table.RESULT_EXPIRIES, u64(index), row))
             else:
                 deletes.append((Table.RESULT_EXPIRIES, u64(index)))
+
+
+def _is_other_users(session: Session, user: str) -> bool:
+    return bool(session.user != user and session.user and user)
 
 
 def _too_old(sequence: int) -> Rejected:
