@@ -84,7 +84,8 @@ async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> i
 
     async def attempt() -> int | None:
         tx = begin(client, thread, reason=THREAD_DELETED, extra=markers.keep("reason"))
-        tx._mark_step("remove", thread)  # noqa: SLF001  # a gateway's repeat must find this commit
+        # A gateway's repeat must find this commit, even an empty one: it bounds an erasure.
+        has_idempotency_key = tx._mark_step("remove", thread)  # noqa: SLF001  # not public
         since = await _now(client, thread)
         first = await tx.list_keys(thread, limit=1)
         last = await tx.list_keys(thread, limit=1, reverse=True)
@@ -93,7 +94,7 @@ async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> i
         if first or await _is_emptied_thread(client, thread):
             tx.remove_agent(thread)
             return await tx.commit()
-        return since
+        return await tx.commit() if has_idempotency_key else since
 
     try:
         deleted_at = await retry_conflicts(client, attempt)
