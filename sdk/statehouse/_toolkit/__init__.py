@@ -5,5 +5,6 @@ batching, progress       split long work into commits, and report how far it is
 private_files            write users' data to a file
 
 The other modules have the calls that only the tools use, by subject: `cluster`, `reading`,
-`selecting`, `transactions`, `approved`, `erasing` and `reruns`. `client.tooling` has public ones.
+`selecting`, `transactions`, `repeats`, `approved`, `erasing` and `reruns`. `client.tooling` has
+public ones.
 """

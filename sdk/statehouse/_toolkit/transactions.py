@@ -24,11 +24,6 @@ def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded)
     tx._put_encoded(agent_id, key, value)  # `Encoded` is not public
 
 
-async def check_first_attempt(tx: AsyncTransaction, agent_id: str) -> None:
-    """Raise AlreadyCommittedError if the agent's history has a commit with `tx`'s retry key."""
-    await tx._session.run(sending.check_first_attempt, tx, agent_id)
-
-
 async def learn_outcome(client: AsyncStatehouse, tx: AsyncTransaction) -> int:
     """Return the commit_ts after an interrupted `commit`, or 0 unless it is known to have one."""
     return await session_of(client).run(sending.learn_outcome, tx)

@@ -69,7 +69,8 @@ class Call:
             docstring are the OpenAPI entry. It raises the SDK's errors, or a `GatewayError`.
         writes: Whether it can write. The handler must then commit at most once for each
             `caller.idempotency_key`. Forks, merges, removals and erasures do so on their own; a
-            transaction must be given the key.
+            transaction must be given the key. A handler that may skip a transaction takes its key
+            first, with `_toolkit.repeats.take_key`.
     """
 
     name: str

@@ -115,6 +115,7 @@ async def erase(
     on_progress: Callable[[ErasureStatus], None] | None,
 ) -> ErasureStatus:
     """Erase values, and wait until all members have cleared their disks."""
+    key = _key(request)  # Taken first, so that it is used up even if the agent does not exist.
     try:
         preview = await _preview_existing(session, request)
     except errors.PermissionDeniedError:
@@ -127,7 +128,7 @@ async def erase(
     members = (await cluster.status(session, None)).members
     forks: list[ErasureStatus] = []
     try:
-        await check_unused(session, _key(request))
+        await check_unused(session, key)
         await _check_all_names(session, request, preview)
         # Forks first: after a crash the agent is still there, and the call can be repeated.
         for fork in _forks_to_erase(request, preview):

@@ -318,7 +318,8 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
 
     If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
     all channels in `values`. The reason `ThreadDeleted` means that the thread was deleted after
-    `position`: end the run. After any other error, send `tasks` to `put_writes`.
+    `position`: end the run. A repeat whose parent is gone by now gets `AlreadyCommitted`. After any
+    other error, send `tasks` to `put_writes`.
     """
     metadata = _parse(request.metadata, dict[str, Any], "metadata")
     _convert(metadata, _Metadata, "metadata")
@@ -334,9 +335,9 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
     saver = _saver_of_run(caller, request)
     tasks = [task.raw() for task in request.tasks]
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
-    values = await saver.resolve(config, request.changes(), request.parent_etag)
+    key, changes = caller.idempotency_key, request.changes()
     etag, has_stored_tasks = await saver.store(
-        config, request.fields, metadata, values, tasks, inputs, caller.idempotency_key
+        config, request.fields, metadata, changes, tasks, inputs, key, request.parent_etag
     )
     return CheckpointPutResponse(etag, has_stored_tasks, ThreadPosition.of(saver.position))
 

@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 
 from statehouse_proto.v2 import state_pb2 as state
@@ -15,17 +15,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import errors
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-
-
-@dataclass(slots=True)
-class KeyedRequest:
-    """A request to the gateway that may need several commits."""
-
-    key: str | None
-    has_committed: bool = False
-
-
-_request: ContextVar[KeyedRequest | None] = ContextVar("keyed_request", default=None)
+from statehouse._values.retry_key import RetryKey
 
 
 class IdempotencyKey:
@@ -33,6 +23,8 @@ class IdempotencyKey:
 
     is_step = False
     """Whether it names what its commit does, so that any second use of it is a repeat."""
+    agent_id = ""
+    """The agent that a step is about."""
 
     def __init__(self, namespace: str, key: str) -> None:
         self._name = key
@@ -45,16 +37,23 @@ class IdempotencyKey:
         """Encode the key as a field of a CommitRequest."""
         return state.CommitRequest(idempotency_key=self._message).SerializeToString()
 
+    async def look_up(self, session: Session) -> state.GetIdempotencyKeyResponse:
+        """Ask the leader whether the key was used."""
+        request = state.GetIdempotencyKeyRequest(idempotency_key=self._message)
+        response: state.GetIdempotencyKeyResponse = await session.unary(
+            "GetIdempotencyKey", request
+        )
+        if response.commit_ts:
+            note_use(self)
+        return response
+
     async def unused_at(self, session: Session) -> int:
         """Return a commit_ts at which the key was unused.
 
         Raises:
             AlreadyCommittedError: It has been used.
         """
-        request = state.GetIdempotencyKeyRequest(idempotency_key=self._message)
-        response: state.GetIdempotencyKeyResponse = await session.unary(
-            "GetIdempotencyKey", request
-        )
+        response = await self.look_up(session)
         if response.commit_ts:
             raise self.committed_error(response.commit_ts)
         return response.served_at
@@ -72,10 +71,37 @@ class StepKey(IdempotencyKey):
 
     is_step = True
 
-    def __init__(self, namespace: str, request_key: str, names: tuple[object, ...]) -> None:
-        digest = sha256(json.dumps([request_key, *names]).encode()).hexdigest()
+    def __init__(
+        self, namespace: str, request_key: str, action: str, agent_id: str, *names: object
+    ) -> None:
+        digest = sha256(json.dumps([request_key, action, agent_id, *names]).encode()).hexdigest()
         super().__init__(namespace, f"step/{digest}")
-        self._name = request_key
+        self._name, self.agent_id = request_key, agent_id
+
+
+Key = IdempotencyKey | RetryKey
+
+
+@dataclass(slots=True)
+class KeyedRequest:
+    """One attempt at a request to the gateway, which may need several commits.
+
+    A handler takes the key of a commit before it reads whether that commit is needed. So the
+    gateway knows all keys with which another attempt could write; see `gateway/keys.py`.
+    """
+
+    key: str | None
+    has_committed: bool = False
+    taken: dict[bytes | str, Key] = field(default_factory=dict)
+    used: set[bytes | str] = field(default_factory=set)
+    """The keys with which this attempt or another is known to have committed."""
+
+    def unused(self) -> list[Key]:
+        """Return the keys that were taken, and are not known to be used, in that order."""
+        return [key for name, key in self.taken.items() if name not in self.used]
+
+
+_request: ContextVar[KeyedRequest | None] = ContextVar("keyed_request", default=None)
 
 
 @contextmanager
@@ -99,10 +125,35 @@ def note_commit() -> None:
         request.has_committed = True
 
 
-def step_key(namespace: str, *names: object) -> StepKey | None:
-    """Return the key of a step of the current `keyed_request`, or None outside one."""
+def note_use(key: Key | None) -> None:
+    """Tell the current `keyed_request`, if any, that some attempt has committed with a key."""
+    if key is not None and (request := _request.get()):
+        request.used.add(_name_of(key))
+
+
+def take(key: Key) -> None:
+    """Tell the current `keyed_request`, if any, that it commits with a key if it has to write."""
+    if request := _request.get():
+        request.taken[_name_of(key)] = key
+
+
+def step_key(namespace: str, action: str, agent_id: str, *names: object) -> StepKey | None:
+    """Take the key of a step of the current `keyed_request`. Return None outside one."""
     request = _request.get()
-    return StepKey(namespace, request.key, names) if request and request.key else None
+    if not (request and request.key):
+        return None
+    key = StepKey(namespace, request.key, action, agent_id, *names)
+    take(key)
+    return key
+
+
+def key_of(namespace: str, text: str) -> Key:
+    """Return the key that a transaction has with this `idempotency_key`."""
+    return text if isinstance(text, RetryKey) else IdempotencyKey(namespace, text)
+
+
+def _name_of(key: Key) -> bytes | str:
+    return key if isinstance(key, RetryKey) else key.field()
 
 
 async def check_unused(session: Session, key: IdempotencyKey | None) -> None:

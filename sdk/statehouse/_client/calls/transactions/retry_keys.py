@@ -1,8 +1,9 @@
-"""Sends retry keys as op ids, and finds the commits of their earlier attempts."""
+"""Sends retry keys as op ids, and finds out how their earlier attempts ended."""
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
+from statehouse._client.calls.transactions.idempotency import note_use
 from statehouse._client.session.ids import CLIENT_ID_BYTES, Identity, Op
 from statehouse._client.session.session import Session
 from statehouse._values.retry_key import RetryKey
@@ -12,6 +13,10 @@ class RetryKeyExpiredError(errors.TransactionError):
     """The key's commit_ts is unusable. This attempt wrote nothing, but an earlier one may have."""
 
 
+class RetryKeyRefusedError(errors.TransactionError):
+    """The node has refused an attempt with the key, so none has written or will."""
+
+
 def op_of(key: RetryKey, namespace: str) -> Op:
     return Op(Identity(key.born_at, key.secret(namespace)[:CLIENT_ID_BYTES]), key.sequence)
 
@@ -19,7 +24,7 @@ def op_of(key: RetryKey, namespace: str) -> Op:
 async def require_reached(session: Session, key: RetryKey) -> None:
     """Reject a key whose commit_ts the cluster has not reached, as happens after a restore.
 
-    The node would not recognize a late repeat of it, and `first_event` would miss its commit.
+    The node would not recognize a late repeat of it.
     """
     if key.born_at > session.reached_commit_ts:
         await session.unary("GetMany", state.GetManyRequest())
@@ -31,22 +36,37 @@ async def require_reached(session: Session, key: RetryKey) -> None:
         )
 
 
-async def first_event(
-    session: Session, key: RetryKey, namespace: str, agent_id: str, txn_id: str
-) -> state.Event | None:
-    """Find the key's commit in an agent's history. None does not prove that there is none."""
-    request = state.ReplayRequest(
-        namespace=namespace, agent_id=agent_id, preview_bytes=0, skip_trimmed=True
-    )
-    request.start.commit_ts = key.born_at + 1
+async def look_up(
+    session: Session, key: RetryKey, namespace: str
+) -> state.GetIdempotencyKeyResponse:
+    """Ask the leader how the key's last transaction ended. No other can have committed."""
+    client_id = op_of(key, namespace).identity.client_id
+    op_id = state.OpId(client_id=client_id, born_at=key.born_at)
+    request = state.GetIdempotencyKeyRequest(op_id=op_id)
     try:
-        responses = await session.collect(request)
+        response: state.GetIdempotencyKeyResponse = await session.unary(
+            "GetIdempotencyKey", request
+        )
     except errors.UnavailableError as error:
         raise errors.OutcomeUnknownError(str(error), error) from None
-    except (errors.PermissionDeniedError, errors.InvalidRequestError, errors.NotFoundError):
+    except errors.InvalidRequestError:
+        cause = errors.UpgradeNeededError(
+            "the node cannot look up a retry key; upgrade the cluster"
+        )
+        raise errors.OutcomeUnknownError(str(cause), cause) from None
+    if response.commit_ts:
+        note_use(key)
+    return response
+
+
+async def metadata_of(session: Session, commit_ts: int) -> bytes | None:
+    """Return the encoded metadata of a commit, or None if that cannot be read."""
+    try:
+        responses = await session.collect(state.ReplayRequest(commits=[commit_ts]))
+    except errors.StatehouseError:
         return None
     events = (event for response in responses for event in response.events)
-    return next((event for event in events if event.txn_id == txn_id), None)
+    return next((event.metadata.SerializeToString() for event in events), None)
 
 
 def committed_error(commit_ts: int) -> errors.AlreadyCommittedError:
@@ -54,6 +74,13 @@ def committed_error(commit_ts: int) -> errors.AlreadyCommittedError:
         f"this retry key already committed at commit {commit_ts}; this call wrote nothing:"
         " treat the request as done",
         commit_ts,
+    )
+
+
+def refused_error(refusal: str) -> RetryKeyRefusedError:
+    return RetryKeyRefusedError(
+        "an earlier attempt with this retry key was refused, so no attempt has written or will;"
+        f" use a new key to try again. The refusal was: {refusal}"
     )
 
 

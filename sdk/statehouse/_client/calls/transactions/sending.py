@@ -14,7 +14,7 @@ from statehouse._client.calls.transactions import (
     uploads,
 )
 from statehouse._client.calls.transactions.commit import pending_commit
-from statehouse._client.calls.transactions.idempotency import IdempotencyKey, note_commit
+from statehouse._client.calls.transactions.idempotency import IdempotencyKey, note_commit, note_use
 from statehouse._client.calls.transactions.transaction import (
     ABORTED,
     COMMITTED,
@@ -51,6 +51,9 @@ async def commit(session: Session, tx: BaseTransaction) -> int:
             response = await _send_as_retry(session, tx, tx._retry_key)
         else:
             response = await _send(session, tx)
+    except (errors.AlreadyCommittedError, errors.IdempotencyKeyError):
+        note_use(tx._idempotency_key or tx._retry_key)
+        raise
     finally:
         for fence in fences:
             fence.lease._cleanups.discard(tx)
@@ -181,34 +184,30 @@ async def _follow_earlier_attempt(
     session: Session, tx: BaseTransaction, key: RetryKey, outcome: int | errors.ConflictError | None
 ) -> state.CommitResponse:
     """End as the attempt did that sent another transaction with the op id, and got `outcome`."""
-    # The history comes first: that attempt may have committed after many conflicts.
-    operations = state.CommitRequest.FromString(b"".join(tx._operations)).operations
-    agents = ((each.namespace, each.agent_id) for each in operations if each.agent_id)
-    agent = next(agents, None)
-    event = agent and await retry_keys.first_event(session, key, *agent, tx.txn_id)
-    if not event:
-        if isinstance(outcome, errors.ConflictError):
-            # It may have died before its rerun, so this attempt continues in its place.
-            key.sequence += 1
-            raise outcome
-        raise retry_keys.committed_error(outcome) if outcome else retry_keys.unknown_error()
+    if not isinstance(outcome, int):
+        # That attempt may have run again, and committed after many conflicts.
+        last = await retry_keys.look_up(session, key, tx.namespace)
+        if last.is_expired:
+            raise retry_keys.unknown_error()
+        if last.refusal:
+            raise retry_keys.refused_error(last.refusal)
+        if last.commit_ts:
+            raise retry_keys.committed_error(last.commit_ts)
+        # It may have died before its rerun, so this attempt continues in its place.
+        key.sequence += 1
+        raise outcome or errors.ConflictError(
+            "an earlier attempt with this retry key had a conflict; nothing was committed, read"
+            " again and retry"
+        )
     # If only the metadata differs, such as the traceparent, this gets the first response.
-    tx._metadata = event.metadata.SerializeToString()
-    with suppress(FailedAttempt, errors.TransactionError):
-        response = await _send(session, tx)
-        tx.is_duplicate = True
-        return response
-    tx._end(ABORTED)
-    raise retry_keys.committed_error(event.commit_ts)
-
-
-async def check_first_attempt(session: Session, tx: BaseTransaction, agent_id: str) -> None:
-    """Raise AlreadyCommittedError if the agent's history has a commit with the retry key."""
-    if (key := tx._retry_key) is None:
-        return
-    event = await retry_keys.first_event(session, key, tx.namespace, agent_id, tx.txn_id)
-    if event is not None:
-        raise retry_keys.committed_error(event.commit_ts)
+    if (metadata := await retry_keys.metadata_of(session, outcome)) is not None:
+        tx._metadata = metadata
+        with suppress(FailedAttempt, errors.TransactionError):
+            response = await _send(session, tx)
+            tx.is_duplicate = True
+            return response
+        tx._end(ABORTED)
+    raise retry_keys.committed_error(outcome)
 
 
 def _fields(tx: BaseTransaction) -> list[bytes]:
@@ -226,6 +225,7 @@ def _fields(tx: BaseTransaction) -> list[bytes]:
 
 def _record_commit(tx: BaseTransaction, response: state.CommitResponse) -> int:
     note_commit()
+    note_use(tx._idempotency_key or tx._retry_key)
     if tx._results is not None:
         for result in response.results:
             if result.operation not in tx._results:

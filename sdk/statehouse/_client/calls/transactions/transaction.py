@@ -694,9 +694,9 @@ class BaseTransaction(outside_reads.Block):
         else:
             self._idempotency_key = IdempotencyKey(self.namespace, key)
 
-    def _mark_step(self, *names: object) -> bool:
+    def _mark_step(self, action: str, agent_id: str, *names: object) -> bool:
         """Make this a step of the current `keyed_request`. Return whether there is one."""
-        self._idempotency_key = step_key(self.namespace, *names)
+        self._idempotency_key = step_key(self.namespace, action, agent_id, *names)
         return self._idempotency_key is not None
 
     def _check_no_idempotency_key(self, method: str) -> None:

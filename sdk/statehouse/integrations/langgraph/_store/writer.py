@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 from langgraph.store.base import PutOp
 
 from statehouse import (
-    AlreadyCommittedError,
     AsyncStatehouse,
     AsyncTransaction,
     Get,
@@ -18,10 +17,8 @@ from statehouse import (
 )
 from statehouse._shared.replicated import markers
 from statehouse._toolkit.batching import batches
+from statehouse._toolkit.repeats import commit_once, take_part_key
 from statehouse._values import codec
-from statehouse._values.names import fit_name
-from statehouse._values.retry_key import RetryKey
-from statehouse.errors import IdempotencyKeyError
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations._base.fence import Fences, commit_memory
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
@@ -71,13 +68,6 @@ class Attempt:
 
     idempotency_key: str | None = None
     has_written: bool = False
-
-    def key_of(self, name: str) -> str | None:
-        """Return the idempotency key for one of the batch's commits."""
-        key = self.idempotency_key
-        if isinstance(key, RetryKey):
-            return key.part(name)
-        return None if key is None else fit_name(f"langgraph/store/{name}/{key}")
 
 
 def change_of(op: PutOp, old: StoredItem) -> Change:
@@ -135,61 +125,58 @@ class Writer:
         for number, change in enumerate(changes if erase else ()):
             if change.value is None:
                 is_rewritten = last_changes[change.address].value is not None
-                await self._erase(change, f"erase {number}", is_rewritten)
+                await self._erase(change, self._take_key(f"erase {number}"), is_rewritten)
         for number, part in enumerate(parts):
-            if needed := [
-                change
-                for change in part
-                if change.value is not None or (change.old.row.exists and not erase)
-            ]:
-                await self._commit(needed, f"write {number}")
+            possible = [change for change in part if change.value is not None or not erase]
+            key = self._take_key(f"write {number}") if possible else None
+            needed = [each for each in possible if each.value is not None or each.old.row.exists]
+            if needed:
+                await self._commit(needed, key)
 
-    async def _erase(self, change: Change, name: str, is_rewritten: bool) -> None:
+    def _take_key(self, name: str) -> str | None:
+        return take_part_key(self.client, self.attempt.idempotency_key, "langgraph/store", name)
+
+    async def _erase(self, change: Change, idempotency_key: str | None, is_rewritten: bool) -> None:
         before = 0
-        if self.attempt.idempotency_key is not None:
+        if idempotency_key is not None:
             if change.old.row.committed_at is None and not is_rewritten:
                 return
             # An erasure has no idempotency key. A deletion that has one sets its bound, so that a
             # repeat spares the values that were written since.
-            before = await self._commit([change], name)
+            before = await self._commit([change], idempotency_key)
         agent_id, key = change.address
         await erase_values(
             self.client, agent_id, keys=[key], before=before, actor=STORE_ACTOR, reason="store"
         )
         self.attempt.has_written = True
 
-    async def _commit(self, changes: Sequence[Change], name: str) -> int:
-        """Commit once. `name` identifies this commit of the batch in every attempt."""
+    async def _commit(self, changes: Sequence[Change], key: str | None) -> int:
         # A run may still delete memories once its thread is gone, as when it forgets its user.
         namespaces = [change.op.namespace for change in changes if change.value is not None]
         fences = self.step.fences_of(namespaces) if namespaces else ()
-        # A retry key counts its conflicts, so every try must use the same object.
-        key = self.attempt.key_of(name)
-        return await commit_memory(self.client, fences, partial(self._try, changes, key))
+        commit_ts = await commit_once(
+            self.client,
+            key,
+            partial(commit_memory, self.client, fences, partial(self._try, changes, key)),
+            partial(self._were_applied, changes),
+        )
+        self.attempt.has_written = True
+        self.step.wrote(commit_ts)
+        return commit_ts
 
     async def _try(self, changes: Sequence[Change], key: str | None, fences: Fences) -> int:
         names = self.step.names()
-        tx = self.client.begin_transaction(
+        async with self.client.begin_transaction(
             actor=STORE_ACTOR,
             reason="store",
             extra=markers.keep("actor", "reason", *names, extra=names),
             idempotency_key=key,
-        )
-        try:
-            async with tx:
-                self.step.link(tx)
-                fences.add_to(tx)
-                for change in changes:
-                    _buffer(tx, change, self.step)
-                commit_ts = await tx.commit()
-        except (AlreadyCommittedError, IdempotencyKeyError) as error:
-            # A repeat finds other items than the first attempt, so its records can differ.
-            commit_ts = error.commit_ts
-            if not await self._were_applied(changes, commit_ts):
-                raise
-        self.attempt.has_written = True
-        self.step.wrote(commit_ts)
-        return commit_ts
+        ) as tx:
+            self.step.link(tx)
+            fences.add_to(tx)
+            for change in changes:
+                _buffer(tx, change, self.step)
+            return await tx.commit()
 
     async def _were_applied(self, changes: Sequence[Change], commit_ts: int) -> bool:
         """Return whether the items had these values after a commit, as far as they are readable."""
