@@ -151,8 +151,7 @@ def test_late_repeats_do_not_restore_an_erased_thread(gateway, db, prefix, sourc
     assert send_all() == [200, 200, 200]
     assert len(db.list_keys("t", prefix="langgraph/write/")) == 3
     gateway.call("langgraph/threads/delete", thread_id="t", erase=True)
-    # The first is recognized by its key. The others have lost their parent.
-    assert send_all() == [200, 409, 409]
+    assert send_all() == [200, 200, 200]
     assert db.list_agents() == ["other"]
 
 

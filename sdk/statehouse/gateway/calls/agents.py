@@ -128,7 +128,8 @@ class Merge:
 async def merge(caller: Caller, request: MergeRequest) -> Merge:
     """Merge the fork `source` into its parent `target`, in one commit.
 
-    A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
+    A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`,
+    even if there was nothing to merge.
     """
     result = await caller.client.merge(
         request.source,
