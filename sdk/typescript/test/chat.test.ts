@@ -26,6 +26,20 @@ describe("Chat", () => {
     expect(await chat.read()).toMatchObject({ messages: [], lastKey: "" });
   });
 
+  test("an append whose response was lost succeeds, although the chat has begun again", async () => {
+    const other = new Chat("ben", connect());
+    const { lastKey } = await other.append([user("old")]);
+    const fetch = withFaults(async (send) => {
+      await send();
+      await other.delete();
+      await other.append([user("new")]);
+      throw new Error("lost");
+    });
+    const chat = new Chat("ben", connect({ fetch, namespace: other.client.transport.namespace }));
+    expect((await chat.append([user("hi")], { after: lastKey })).keys).toHaveLength(1);
+    expect(await other.messages()).toEqual([user("new")]);
+  });
+
   test("increments add up in order, and conflict only after a read", async () => {
     const client = connect();
     const [reader, counter] = [new Chat("ada", client).step(), new Chat("ben", client).step()];

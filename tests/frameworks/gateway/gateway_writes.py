@@ -51,7 +51,7 @@ def checkpoint(checkpoint_id, text, thread_id="t", parent=None, **fields):
     return PUT, {
         "thread_id": thread_id,
         "checkpoint_id": parent,
-        "fields": {"v": 4, "id": checkpoint_id, "channel_versions": {"note": int(checkpoint_id)}},
+        "fields": {"v": 4, "id": checkpoint_id, "channel_versions": {"note": checkpoint_id}},
         "metadata": '{"source":"loop"}',
         "values": {"note": {"text": json.dumps(text)}},
         **fields,

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
+from langgraph.checkpoint.base.id import uuid6
 from statehouse.errors import TrimmedError
 from statehouse.gateway.call_table import CALLS
 from statehouse.integrations._base.deletion import in_background
@@ -96,7 +97,7 @@ def without_progress(answer):
     """A repeated erasure reports its commit, but not what that found."""
     if "cleared" in answer:
         return answer["commit_ts"]
-    return {name: part for name, part in answer.items() if name not in ("duplicate", "store_writes")}
+    return {name: part for name, part in answer.items() if name != "duplicate"}
 
 
 def test_every_call_that_writes_has_a_request():
@@ -185,13 +186,17 @@ def test_a_repeated_checkpoint_of_a_run_gets_its_position_or_its_commit(gateway,
     assert succeed(gateway, request, key) == first
     send_all(gateway, [delete_thread(True)])
     repeat = send(gateway, request, key).body
-    assert (repeat["reason"], repeat["commit_ts"]) == ("AlreadyCommitted", first["position"]["since"])
+    assert (repeat["reason"], repeat["commit_ts"]) == (
+        "AlreadyCommitted",
+        first["position"]["since"],
+    )
     assert db.list_agents() == []
 
 
 def test_a_request_that_committed_in_part_is_not_told_that_it_wrote_nothing(gateway, key):
-    send_all(gateway, [FIRST])
-    out_of_order = checkpoint("0", "next", parent="1", tasks=[task(2, "__error__")])
+    earlier, later = str(uuid6()), str(uuid6())
+    send_all(gateway, [checkpoint(later, "old")])
+    out_of_order = checkpoint(earlier, "next", parent=later, tasks=[task(2, "__error__")])
     assert refusal(gateway, out_of_order, key) == ("InvalidRequest", "unknown")
     send_all(gateway, [delete_thread(False)])
     assert refusal(gateway, out_of_order, key) == ("ThreadDeleted", "unknown")
@@ -262,7 +267,9 @@ def test_a_retry_key_that_the_node_has_refused_stays_refused(gateway, db):
 def test_requests_that_cannot_write_make_no_commit_with_a_key(gateway, db, key):
     get = BATCH, {"operations": [{"op": "get", "namespace": ["u"], "key": "key"}]}
     without_vectors = item("text", index={"model": "m", "dims": 2})
-    assert not commits_of(db, lambda: [succeed(gateway, each, key) for each in (get, without_vectors)])
+    assert not commits_of(
+        db, lambda: [succeed(gateway, each, key) for each in (get, without_vectors)]
+    )
 
 
 def test_a_step_of_a_graph_is_one_commit_with_its_results(gateway, db, key):
@@ -276,37 +283,39 @@ def test_a_repeat_after_retention_has_trimmed_the_first_attempt(tmp_path):
     code = "from statehouse_server.core import limits; limits.DEDUP_WINDOW_US = 1;"
     command = [sys.executable, "-c", code + "from statehouse_server.daemon import main; main()"]
     command += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "data"), *processes.DAEMON[-2:]]
-    with running(command, tmp_path / "log") as (_, url), running_gateway(url) as shared:
-        with Statehouse(url) as db:
-            sent = []
-            for write in WRITES:
-                gateway = shared._replace(namespace=str(write))
-                client = db.with_options(namespace=str(write))
-                client.retention.set(versions=1)
-                send_all(gateway, write.before)
-                commits = commits_of(db, lambda g=gateway, w=write: succeed(g, w.request, "key"))
-                client.put(write.subject, "own", 1)
-                client.remove_agent(write.subject)
-                send_all(gateway, write.later)
-                sent.append((write, gateway, client, commits))
-            marked_at = client.put("marker", "key", 0)
+    with (
+        running(command, tmp_path / "log") as (_, url),
+        running_gateway(url) as shared,
+        Statehouse(url) as db,
+    ):
+        sent = []
+        for write in WRITES:
+            gateway = shared._replace(namespace=str(write))
+            client = db.with_options(namespace=str(write))
+            client.retention.set(versions=1)
+            send_all(gateway, write.before)
+            commits = commits_of(db, lambda g=gateway, w=write: succeed(g, w.request, "key"))
+            client.put(write.subject, "own", 1)
+            client.remove_agent(write.subject)
+            send_all(gateway, write.later)
+            sent.append((write, gateway, client, commits))
+        marked_at = client.put("marker", "key", 0)
 
-            def is_trimmed():
-                client.put("marker", "key", 1)
-                try:
-                    return client.get_state("marker", "key", at=marked_at).trimmed
-                except TrimmedError:
-                    return True
+        def is_trimmed():
+            client.put("marker", "key", 1)
+            try:
+                return client.get_state("marker", "key", at=marked_at).trimmed
+            except TrimmedError:
+                return True
 
-            eventually(is_trimmed)
-            for write, gateway, client, commits in sent:
-                state, repeat = state_of(client), send(gateway, write.request, "key")
-                assert state_of(client) == state, write.label
-                print(write, repeat.status, str(repeat.body)[:150])
-                if repeat.body.get("reason") == "AlreadyCommitted":
-                    assert repeat.body["commit_ts"] in commits, write.label
-                elif repeat.status != 200:
-                    assert repeat.body["written"] == "unknown", (write.label, repeat.body)
+        eventually(is_trimmed)
+        for write, gateway, client, commits in sent:
+            state, repeat = state_of(client), send(gateway, write.request, "key")
+            assert state_of(client) == state, write.label
+            if repeat.body.get("reason") == "AlreadyCommitted":
+                assert repeat.body["commit_ts"] in commits, write.label
+            elif repeat.status != 200:
+                assert repeat.body["reason"] == "OutcomeUnknown", (write.label, repeat.body)
 
 
 @pytest.fixture(scope="module")
@@ -329,7 +338,6 @@ def test_a_user_who_may_erase_but_not_write_uses_up_a_key(secure, key):
     gateway, admin = as_user(secure, "read", "erase")
     with admin:
         for erase in (False, True):
-            admin.put(CHAT, "key", "old")
             chat = "chats/delete", {"chat_id": f"new-{erase}", "erase": erase}
             succeed(gateway, chat, key)
             admin.put(f"chat/new-{erase}", "key", "new")
@@ -347,7 +355,9 @@ def test_a_user_who_may_not_read_the_history_learns_of_the_commit(secure, key):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("request_", [value("a", 1), message("hi"), FIRST, item("old")])
+@pytest.mark.parametrize(
+    "request_", [value("a", 1), message("hi"), FIRST, item("old"), item(None, erase_on_delete=True)]
+)
 def test_a_denial_says_that_nothing_was_written_only_if_that_is_so(secure, key, request_):
     gateway, admin = as_user(secure, "read", "write")
     with admin:

@@ -182,6 +182,8 @@ def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_pare
 def test_a_put_commits_if_its_first_gateway_died_after_a_conflict(gateway, db, url, monkeypatch):
     """An interrupt overtakes the put. The next gateway sees it, and sends another transaction."""
     parent, key = store(gateway), f"statehouse-retry:{db.head().commit_ts}:{uuid4()}"
+    resumed = {"thread_id": "t", "checkpoint_id": parent["fields"]["id"]}
+    gateway.call(PUT_WRITES, **resumed, task=task("__interrupt__", '{"value":"Start?"}'))
     child, commit = request(parent), writer.commit
 
     async def lose_the_race_and_die(*arguments):

@@ -158,6 +158,25 @@ def test_a_repeat_continues_where_the_first_attempt_died_and_only_one_commits(cl
     assert client.get("scout", "steps") == 1
 
 
+def test_a_repeat_continues_after_a_conflict_that_names_no_key(client):
+    def handle(key, read_at):
+        with client.begin_transaction(idempotency_key=key) as tx:
+            tx._require_range(client.namespace, "copy", "", "", "", False, read_at)
+            tx.increment("other", "steps")
+
+    client.put("scout", "note", "secret")
+    before_erasure = client.fork("scout", "copy").forked_at
+    client.erase("scout", key="note", timeout=0)
+    header = retry_key()
+    first, repeat = parse_key(header), parse_key(header)
+    for key, read_at in [(first, before_erasure), (repeat, client.head().commit_ts)]:
+        with pytest.raises(ConflictError) as conflict:
+            handle(key, read_at)
+        assert not conflict.value.conflicts
+    handle(repeat, client.head().commit_ts)
+    assert client.get("other", "steps") == 1
+
+
 def test_a_repeat_learns_of_a_commit_that_is_not_in_its_agents_history(gateways, client):
     key = retry_key()
     first = send(gateways[0], "commit", INCREMENT, key)
@@ -194,6 +213,8 @@ def test_another_user_gets_no_result_with_a_used_key(gateways, cluster, client):
     key, other = retry_key(), gateways[0]._replace(token=cluster.credentials()["token"])
     first = send(gateways[0], "commit", INCREMENT, key)
     assert other.error("commit", INCREMENT, idempotency_key=key) == (409, "RetryKeyExpired", "no")
+    refused = {"chat_id": "ben", "messages": [{}], "after": "item/1"}
+    assert other.error("chats/append", refused, idempotency_key=key)[1] == "RetryKeyExpired"
     assert send(gateways[1], "commit", INCREMENT, key) == first
     assert client.get("scout", "steps") == 1
 
@@ -216,6 +237,8 @@ def test_a_late_repeat_is_rejected_with_a_commit_ts_for_new_keys(tmp_path):
 
         response = eventually(rejection)
         assert (response.body["reason"], response.body["written"]) == ("RetryKeyExpired", "no")
+        refused = {"chat_id": "ben", "messages": [{}], "after": "item/1"}
+        assert gateway.error("chats/append", refused, idempotency_key=key)[1] == "RetryKeyExpired"
         send(gateway, "commit", INCREMENT, retry_key(response.headers["statehouse-commit-ts"]))
         assert client.get("scout", "steps") == 2
 

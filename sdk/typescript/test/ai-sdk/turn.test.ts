@@ -1,8 +1,8 @@
 import { generateText, type ModelMessage, stepCountIs, streamText, tool } from "ai";
-import { beforeEach, describe, expect, test, vi } from "vitest";
+import { beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { z } from "zod";
-import { Chat, type ChatTurn, ThreadDeletedError } from "../../src/index.js";
-import { connect, gate } from "../helpers.js";
+import { Chat, type ChatTurn, Statehouse, ThreadDeletedError } from "../../src/index.js";
+import { connect, gate, startGateway } from "../helpers.js";
 import { held, model, prompts, script } from "./application.js";
 
 const call = (key: string) => ({ tool: "copy", input: { key }, id: key });
@@ -26,6 +26,22 @@ function optionsFor(turn: ChatTurn) {
   });
   return { model, prompt: "Copy", tools: { copy }, stopWhen: stepCountIs(5), ...turn.hooks };
 }
+
+test("a turn makes one commit for its question, and one for each step", async () => {
+  // Only a cluster of its own shows the commits that write nothing.
+  const { url, token, stop } = await startGateway();
+  onTestFinished(stop);
+  const client = new Statehouse(url, { token });
+  const head = async () => (await client.getState("any", "key")).servedAt;
+  const before = await head();
+  const turn = new Chat<ModelMessage>("ben", client).turn();
+  await turn.append([{ role: "user", content: "Copy" }]);
+  const { steps } = await generateText(optionsFor(turn));
+  await turn.finish();
+
+  expect(steps).toHaveLength(3);
+  expect((await head()) - before).toBe(4);
+});
 
 describe.each<[string, (options: any) => Promise<ModelMessage[]>]>([
   ["generateText", async (options) => messagesOf(await generateText(options))],

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from langchain_core.embeddings import Embeddings
 from langgraph.store.base import PutOp
 
-from statehouse import AsyncStatehouse, InvalidRequestError, StateResult
+from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, StateResult
 from statehouse._client.algorithms.search.refusals import RefusedTextError
 from statehouse._toolkit.cluster import Location, location_of
 from statehouse.errors import EmbeddingError
@@ -128,8 +128,8 @@ class RemoteStore(StatehouseStore):
             InvalidRequestError: An operation or a vector is invalid.
         """
         inputs = StepInputs()
-        has_puts = any(isinstance(op, PutOp) for op in ops)
-        step_of = partial(_calling_step, step, inputs, has_puts)
+        puts = [op for op in ops if isinstance(op, PutOp)]
+        step_of = partial(_calling_step, step, inputs, bool(puts))
         token = _vectors.set(vectors)
         try:
             results = await self._batch(self._client, ops, False, step_of, attempt)
@@ -137,6 +137,10 @@ class RemoteStore(StatehouseStore):
             if isinstance(error.__cause__, MissingVectorsError):
                 raise error.__cause__ from None
             raise InvalidRequestError(str(error)) from None
+        except StatehouseError:
+            # A read may have failed, although an earlier attempt has written.
+            attempt.take_first_key(self._client, puts, self._erase_on_delete)
+            raise
         finally:
             _vectors.reset(token)
         return results, Inputs() if step.task is None else inputs.peek(step.task.task)

@@ -69,6 +69,18 @@ class Attempt:
     idempotency_key: str | None = None
     has_written: bool = False
 
+    def take_key(self, client: AsyncStatehouse, action: str, number: int) -> str | None:
+        """Take the idempotency key for one of the batch's commits."""
+        return take_part_key(client, self.idempotency_key, "langgraph/store", f"{action} {number}")
+
+    def take_first_key(self, client: AsyncStatehouse, puts: Sequence[PutOp], erase: bool) -> None:
+        """Take the key of the first commit that `Writer.write` could make."""
+        erased = [number for number, op in enumerate(puts) if erase and op.value is None]
+        if erased:
+            self.take_key(client, "erase", erased[0])
+        elif puts:
+            self.take_key(client, "write", 0)
+
 
 def change_of(op: PutOp, old: StoredItem) -> Change:
     """Prepare a put. Raises TypeError if its value is not JSON serializable."""
@@ -125,16 +137,14 @@ class Writer:
         for number, change in enumerate(changes if erase else ()):
             if change.value is None:
                 is_rewritten = last_changes[change.address].value is not None
-                await self._erase(change, self._take_key(f"erase {number}"), is_rewritten)
+                key = self.attempt.take_key(self.client, "erase", number)
+                await self._erase(change, key, is_rewritten)
         for number, part in enumerate(parts):
             possible = [change for change in part if change.value is not None or not erase]
-            key = self._take_key(f"write {number}") if possible else None
+            key = self.attempt.take_key(self.client, "write", number) if possible else None
             needed = [each for each in possible if each.value is not None or each.old.row.exists]
             if needed:
                 await self._commit(needed, key)
-
-    def _take_key(self, name: str) -> str | None:
-        return take_part_key(self.client, self.attempt.idempotency_key, "langgraph/store", name)
 
     async def _erase(self, change: Change, idempotency_key: str | None, is_rewritten: bool) -> None:
         before = 0
