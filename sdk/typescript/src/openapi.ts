@@ -334,7 +334,8 @@ export interface paths {
         put?: never;
         /**
          * Merge the fork `source` into its parent `target`, in one commit.
-         * @description A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
+         * @description A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`,
+         *     even if there was nothing to merge.
          */
         post: operations["agents_merge"];
         delete?: never;
@@ -415,7 +416,8 @@ export interface paths {
          * Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
          * @description If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
          *     all channels in `values`. The reason `ThreadDeleted` means that the thread was deleted after
-         *     `position`: end the run. After any other error, send `tasks` to `put_writes`.
+         *     `position`: end the run. A repeat whose parent is gone by now gets `AlreadyCommitted`. After any
+         *     other error, send `tasks` to `put_writes`.
          */
         post: operations["langgraph_checkpoints_put"];
         delete?: never;
