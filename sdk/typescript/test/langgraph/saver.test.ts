@@ -33,6 +33,7 @@ import {
   runTypeScript,
   startGateway,
   temporaryDirectory,
+  withFaults,
 } from "../helpers.js";
 
 type Fetch = NonNullable<ClientOptions["fetch"]>;
@@ -599,4 +600,22 @@ test("set-up code that was written for PostgresSaver works", async () => {
   await graph.invoke({ messages: ["Hello"] }, THREAD);
   expect((await graph.getState(THREAD)).values.messages).toHaveLength(1);
   expect(saver.client.namespace).toBe("set-up");
+});
+
+test("a put whose response was lost learns that its thread was deleted since", async () => {
+  const client = connect();
+  const fetch = withFaults(
+    (send) => send(),
+    async (send) => {
+      await send();
+      await new StatehouseSaver(client).deleteThread("t");
+      throw new Error("lost");
+    },
+  );
+  const saver = new StatehouseSaver(connect({ fetch, namespace: client.transport.namespace }));
+  const metadata = { source: "loop" as const, step: 0, parents: {} };
+  const checkpoint = (n: number) => ({ ...emptyCheckpoint(), channel_values: { n } });
+  const parent = await saver.put(THREAD, checkpoint(1), metadata, {});
+  await expect(saver.put(parent, checkpoint(2), metadata, {})).rejects.toThrow(ThreadDeletedError);
+  expect(await saver.getTuple(THREAD)).toBeUndefined();
 });
