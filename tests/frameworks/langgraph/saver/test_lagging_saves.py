@@ -4,11 +4,13 @@
 """
 
 import asyncio
+import logging
 import sys
 from collections import Counter
 from importlib.metadata import version
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from langgraph.checkpoint.postgres import PostgresSaver
@@ -47,17 +49,20 @@ class InlinePostgresSaver(PostgresSaver):
 
 
 class Theirs(Scheduled, InlinePostgresSaver):
+    skipped = frozenset()
+    """The nodes of the joins that we have reported as skipped."""
+
     def get_tuple(self, config):
         """PostgresSaver too can store a join as complete too early, if a step has just added to it.
 
-        It then skips that join. We must instead continue from what the join really was.
+        It then skips that join. We must continue from what the join really was, or say so.
         """
         saved = super().get_tuple(config)
         values = saved.checkpoint["channel_values"] if saved else {}
         true_values = saved and self.schedule.true_values.get(saved.checkpoint["id"])
         for name, value in values.items():
             is_complete = name.startswith("join:") and value == set(name.split(":")[1].split("+"))
-            if is_complete and true_values:
+            if is_complete and true_values and name.split(":")[2] not in self.skipped:
                 values[name] = set(true_values[name])
         return saved
 
@@ -158,7 +163,15 @@ def check_graph(client, postgres_url, seed):
         for place in sorted(stored):
             is_reachable = -2 not in place  # Under "exit", the calling checkpoint may be unsaved.
             if is_reachable:
-                assert ours.replay(stored[place]) == theirs.replay(expected[place]), place
+                check_replay(ours, stored[place], theirs, expected[place])
+
+
+def check_replay(ours, our_checkpoint, theirs, their_checkpoint):
+    with patch.object(logging.getLogger("statehouse"), "warning") as warn:
+        result = ours.replay(our_checkpoint)
+    skipped = {call.args[2] for call in warn.call_args_list if "skips it" in call.args[3]}
+    with patch.object(Theirs, "skipped", skipped):
+        assert result == theirs.replay(their_checkpoint)
 
 
 def check_notes(saved, their_values, schedule):

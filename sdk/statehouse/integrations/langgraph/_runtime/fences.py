@@ -67,6 +67,7 @@ class FencedRun:
         is_denied: Whether the saver's user turned out not to be allowed to check `callers`.
         calls: Its calls of models that are not stored yet, if its saver records requests.
         users: Whom it works for.
+        true_joins: By graph, the joins that a load has corrected, until a checkpoint stores them.
     """
 
     fence: Fence
@@ -76,6 +77,7 @@ class FencedRun:
     is_denied: bool = False
     calls: PendingCalls | None = None
     users: RunUsers = field(default_factory=RunUsers)
+    true_joins: dict[GraphKeys, dict[str, frozenset[str]]] = field(default_factory=dict)
 
     def note_checkpoint(self, graph: GraphKeys, checkpoint_id: str, commit_ts: int) -> None:
         """Make a checkpoint that the run has stored its parent, since older ones may be pruned."""

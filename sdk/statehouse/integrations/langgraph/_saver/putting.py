@@ -46,7 +46,10 @@ from statehouse.integrations.langgraph._saver.writing.group_commit import (
     CheckpointCommit,
     takes_results,
 )
-from statehouse.integrations.langgraph._saver.writing.next_step import without_later_edits
+from statehouse.integrations.langgraph._saver.writing.next_step import (
+    with_corrected_joins,
+    without_later_edits,
+)
 from statehouse.integrations.langgraph._saver.writing.steps import PackedTask
 
 _Result = TypeVar("_Result")
@@ -72,6 +75,8 @@ async def put_checkpoint(
     labels, run_fields = _labels_of_run(graph, config, full_metadata, run)
     content = checkpoint | run_fields if run_fields else checkpoint
     new = Checkpoint(content, full_metadata, parent_id, new_versions).with_small_metadata(codec)
+    if run and (joins := run.true_joins.pop(graph, None)):
+        new = with_corrected_joins(new, joins)
     new = without_later_edits(config, new)
     changed = dump_changed(codec, new, parts.cache.get(graph))
     recorder = _commit_recorder(client, codec, parts, graph, run)

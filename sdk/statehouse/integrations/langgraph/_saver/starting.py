@@ -7,7 +7,6 @@ from statehouse import AsyncStatehouse
 from statehouse._toolkit.cluster import location_of
 from statehouse.integrations._base.fence import Fence, Position
 from statehouse.integrations.langgraph._format.layout import GraphKeys
-from statehouse.integrations.langgraph._runtime.context import is_run
 from statehouse.integrations.langgraph._runtime.contract import check_before_load
 from statehouse.integrations.langgraph._saver.loading.joins import with_true_joins
 from statehouse.integrations.langgraph._saver.loading.lookup import read_tuple
@@ -38,4 +37,4 @@ async def start_run(
     parts.tagger.start_run(graph, (saved and saved.pending_writes) or ())
     if saved is not None and saved.pending_writes:
         parts.steps.inputs.resume(graph.thread, saved.checkpoint["id"])
-    return saved and with_true_joins(saved, starts_run=is_run(config))
+    return saved and with_true_joins(saved, run or parts.run_fences.find(config))

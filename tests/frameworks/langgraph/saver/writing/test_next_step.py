@@ -117,20 +117,20 @@ class EarlierSaver(StatehouseSaver):
             super().put_writes(*arguments, **options)
 
 
-def orders(saver, *, sends=False):
+def orders(saver, *, sends=False, joined=("price", "approve"), **nodes):
     def send(_):
         getattr(saver, "joined", threading.Event()).set()
         return {"log": ["send"]}
 
     builder = StateGraph(State).add_node(send)
     for name in ("plan", "price", "stock", "approve"):
-        builder.add_node(name, lambda _, name=name: {"log": [name]})
+        builder.add_node(name, nodes.get(name, lambda _, name=name: {"log": [name]}))
     builder.add_edge(START, "plan").add_edge("plan", "price").add_edge("plan", "stock")
     if sends:
         builder.add_conditional_edges("stock", lambda _: Send("approve", {}))
     else:
         builder.add_edge("stock", "approve")
-    return builder.add_edge(["price", "approve"], "send").compile(saver)
+    return builder.add_edge(list(joined), "send").compile(saver)
 
 
 TURN = ["plan", "price", "stock", "approve", "send"]
@@ -176,18 +176,46 @@ def test_a_thread_that_has_skipped_its_join_goes_on(statehouse, request_):
     assert graph.invoke({"log": []}, THREAD)["log"] == log + TURN
 
 
-def test_a_skipped_join_waits_for_the_branches_of_the_current_turn(statehouse):
+def test_a_skipped_join_never_runs_before_the_branches_of_a_second_round(statehouse, caplog):
     earlier = crash_in_second_turn(statehouse)
     earlier.invoke(None, THREAD)
-    earlier.invoke({"log": []}, THREAD, interrupt_before=["approve"])
-    assert orders(StatehouseSaver(statehouse)).invoke(None, THREAD)["log"][-5:] == TURN
+    earlier.invoke(Command(goto="plan"), THREAD, interrupt_before=["approve"])
+    graph = orders(StatehouseSaver(statehouse))
+    assert graph.invoke(None, THREAD)["log"] == TURN + TURN[:-1] * 2
+    assert "This run skips it" in caplog.text
+    assert graph.invoke(None, THREAD)["log"][-5:] == TURN
+
+
+def test_a_replay_that_stops_before_the_branches_stores_the_corrected_join(statehouse):
+    stuck = crash_in_second_turn(statehouse).get_state(THREAD).config
+    graph = orders(StatehouseSaver(statehouse))
+    with pytest.raises(ZeroDivisionError):
+        orders(graph.checkpointer, price=lambda _: 1 / 0).invoke(None, stuck)
+    assert sorted(graph.invoke(None, THREAD)["log"]) == sorted(TURN * 2)
+    assert graph.get_state(THREAD).values["log"][-1] == "send"
+
+
+def test_a_branch_that_a_new_input_drops_has_not_arrived(statehouse):
+    crash_in_second_turn(statehouse)
+    graph = orders(StatehouseSaver(statehouse))
+    graph.invoke({"log": []}, THREAD, interrupt_before=["plan"])
+    assert graph.checkpointer.get_tuple(THREAD).checkpoint["channel_values"][JOIN] == set()
+
+
+def test_a_join_that_a_release_has_replaced_is_left_alone(statehouse, caplog):
+    saver = StatehouseSaver(statehouse)
+    orders(saver).invoke({"log": []}, THREAD, interrupt_before=["send"], durability="sync")
+    for _ in range(3):
+        log = orders(saver, joined=["stock", "approve"]).invoke({"log": []}, THREAD)["log"]
+    assert orders(saver).invoke(None, THREAD)["log"] == log
+    assert not caplog.messages
 
 
 def test_a_join_after_a_send_is_reported_and_can_be_continued(statehouse, caplog):
     crash_in_second_turn(statehouse, sends=True)
     graph = orders(StatehouseSaver(statehouse), sends=True)
     assert graph.invoke(None, THREAD)["log"] == TURN + TURN[:-1]
-    assert "continue with Command(goto='send')" in caplog.text
+    assert "When it has ended, invoke(None) runs that node" in caplog.text
 
-    assert graph.invoke(Command(goto="send"), THREAD)["log"] == TURN * 2
+    assert graph.invoke(None, THREAD)["log"] == TURN * 2
     assert graph.invoke({"log": []}, THREAD)["log"] == TURN * 3

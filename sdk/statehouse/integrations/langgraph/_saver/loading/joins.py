@@ -1,37 +1,49 @@
-"""Corrects a join that a checkpoint shows as complete although it never triggered its node.
+"""Continues from a join that a checkpoint shows as complete although it never triggered its node.
 
 LangGraph adds to a join's set in place, so a save that lags can store branches that arrived in a
-later step. When those run again, the set does not change, and the join never triggers: not in this
-turn, and not in any later one. A right checkpoint lists a complete join in `updated_channels`, so
-a wrong one is recognized with certainty. `versions_seen` then tells which branches had arrived.
+later step. When those run again, the set does not change, and the join does not trigger until a new
+input has cleared it. A right checkpoint lists a complete join in `updated_channels`.
+
+- If `versions_seen` proves which branches had arrived, the join gets only those.
+- Otherwise it must not run early, so it stays until the run has ended. From then on it is an
+  ordinary pending step: a resume runs it, and a new input drops it.
 """
 
 import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from langgraph.checkpoint.base import CheckpointTuple
 
-from statehouse.integrations.langgraph._format.layout import JOIN, START
+from statehouse.integrations.langgraph._format.layout import JOIN, START, GraphKeys, ends_run
+from statehouse.integrations.langgraph._runtime.fences import FencedRun
+
+_NEVER: Final = -1
 
 _logger = logging.getLogger("statehouse")
 
 
-def with_true_joins(saved: CheckpointTuple, *, starts_run: bool) -> CheckpointTuple:
-    """Return a checkpoint from which each join triggers when its last branch arrives."""
-    checkpoint: Any = saved.checkpoint
-    for name in _stuck_joins(checkpoint):
-        # A node that only `Send` starts leaves no version, so nothing shows when it last ran.
-        seen = checkpoint["versions_seen"]
-        if all(seen.get(branch) != {} for branch in _branches_of(name)):
-            checkpoint, outcome = _corrected(checkpoint, name), "This run corrects that"
-        else:
-            outcome = f"This run skips it too; continue with Command(goto={_target_of(name)!r})"
-        if starts_run:
-            thread = saved.config["configurable"]["thread_id"]
-            problem = "thread %r was saved with a join that would never run its node %r. %s"
-            _logger.warning(problem, thread, _target_of(name), outcome)
-    return saved if checkpoint is saved.checkpoint else saved._replace(checkpoint=checkpoint)
+def with_true_joins(saved: CheckpointTuple, run: FencedRun | None) -> CheckpointTuple:
+    """Return the checkpoint to continue from, and tell the run what its next one must store."""
+    for join in _stuck_joins(saved.checkpoint):
+        checkpoint: Any = dict(saved.checkpoint)
+        graph, arrived = GraphKeys.of(saved.config), _arrived(checkpoint, join)
+        if arrived is not None:
+            checkpoint["channel_values"] = checkpoint["channel_values"] | {join: set(arrived)}
+            if run:
+                run.true_joins.setdefault(graph, {})[join] = arrived
+                _warn(graph, join, "This run corrects that")
+        elif ends_run(checkpoint):
+            checkpoint["updated_channels"] = [*checkpoint["updated_channels"], join]
+        elif run:
+            _warn(graph, join, "This run skips it. When it has ended, invoke(None) runs that node")
+        saved = saved._replace(checkpoint=checkpoint)
+    return saved
+
+
+def _warn(graph: GraphKeys, join: str, outcome: str) -> None:
+    problem = "thread %r was saved with a join that would never run its node %r. %s"
+    _logger.warning(problem, graph.thread, _target_of(join), outcome)
 
 
 def _stuck_joins(checkpoint: Mapping[str, Any]) -> list[str]:
@@ -43,23 +55,37 @@ def _stuck_joins(checkpoint: Mapping[str, Any]) -> list[str]:
         name
         for name, value in checkpoint["channel_values"].items()
         if name.startswith(JOIN) and name not in updated and value == _branches_of(name)
+        if not _is_replaced(checkpoint, name)
     ]
 
 
-def _corrected(checkpoint: dict[str, Any], join: str) -> dict[str, Any]:
+def _is_replaced(checkpoint: Mapping[str, Any], join: str) -> bool:
+    """Return whether the join's node has since run in a graph that lacks the join."""
+    seen = checkpoint["versions_seen"].get(_target_of(join), {})
+    version = checkpoint["channel_versions"][join]
+    return _last_run(seen) >= _step_of(version) and seen.get(join) != version
+
+
+def _arrived(checkpoint: Mapping[str, Any], join: str) -> frozenset[str] | None:
+    """Return the branches that have run since the join last triggered, or None if unsure."""
     seen, branches = checkpoint["versions_seen"], _branches_of(join)
-    last_triggered = _step_of(seen.get(_target_of(join), {}).get(join, 0))
+    seen_by_target = seen.get(_target_of(join), {})
+    has_other_triggers = bool(seen_by_target.keys() - {join})
+    is_started_by_send = any(seen.get(branch) == {} for branch in branches)
+    if has_other_triggers or is_started_by_send:
+        return None
+    last_runs = {branch: _last_run(seen.get(branch, {})) for branch in branches}
+    last_triggered = _step_of(seen_by_target.get(join, 0))
+    arrived = frozenset(branch for branch in branches if last_runs[branch] >= last_triggered)
+    # A new input marks the tasks that it drops as if they had run.
     turn_began = _step_of(checkpoint["channel_versions"].get(START, 0))
-    # If all branches have run since it last triggered, it was skipped. Then only this turn counts.
-    for since in (last_triggered, turn_began):
-        arrived = {branch for branch in branches if _has_run(seen.get(branch, {}), since)}
-        if arrived != branches:
-            return checkpoint | {"channel_values": checkpoint["channel_values"] | {join: arrived}}
-    return checkpoint | {"updated_channels": [*checkpoint["updated_channels"], join]}
+    may_be_dropped = any(last_runs[branch] < turn_began for branch in arrived)
+    was_skipped = arrived == branches
+    return None if may_be_dropped or was_skipped else arrived
 
 
-def _has_run(seen_triggers: Mapping[str, Any], since: int) -> bool:
-    return any(_step_of(version) >= since for version in seen_triggers.values())
+def _last_run(seen_triggers: Mapping[str, Any]) -> int:
+    return max(map(_step_of, seen_triggers.values()), default=_NEVER)
 
 
 def _step_of(version: object) -> int:

@@ -8,13 +8,9 @@ compared, which also stores an edit that a node did not return.
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 from statehouse.integrations.langgraph._format.layout import (
-    BRANCH,
-    JOIN,
-    SENDS,
-    START,
+    ends_run,
     is_step_of_run,
 )
 from statehouse.integrations.langgraph._runtime import context
@@ -43,13 +39,10 @@ def _may_be_running(config: context.Config, new: Checkpoint) -> bool:
     if not is_step_of_run(new.metadata):
         return True
     # Under "exit", a checkpoint that has a next step is saved after that step has failed or asked.
-    return context.durability_of(config) != "sync" and not _ends_run(new.content)
+    return context.durability_of(config) != "sync" and not ends_run(new.content)
 
 
-def _ends_run(checkpoint: Mapping[str, Any]) -> bool:
-    """Return whether a step is known to have triggered no node."""
-    updated = checkpoint.get("updated_channels")
-    # Only a `StateGraph` has this node. In any other graph, any channel may be a trigger.
-    if updated is None or START not in checkpoint["versions_seen"]:
-        return False
-    return not any(name == SENDS or name.startswith((BRANCH, JOIN)) for name in updated)
+def with_corrected_joins(new: Checkpoint, joins: Mapping[str, frozenset[str]]) -> Checkpoint:
+    """Return a run's first checkpoint with the joins that its load has corrected, as they were."""
+    unchanged = {name: set(joins[name]) for name in joins if name not in new.changed}
+    return replace(new.with_values(new.values | unchanged), changed={*new.changed, *unchanged})
