@@ -4,25 +4,34 @@ Their messages quote paths, queries, headers and bodies, any of which can be a c
 stored error stays in history. So such a message is never stored. A summary stands for it: the
 class, the method, the scheme and host, and the status. An application's own error keeps its text,
 and the summary replaces only what it quotes of an HTTP error that led to it, or of that URL.
+The credentials in that request's headers go wherever they occur, because a service may echo them.
 
 A thread also stores no password or query of any other URL. An effect does, because its failure is
 raised again from the stored text, and a program may need a link in it.
+
+Quotes are replaced first, and credentials last: a message with a part cut out is no longer found.
 """
 
+import errno
 import json
+import os
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from functools import cache
-from itertools import takewhile
+from http import HTTPStatus
+from itertools import filterfalse, takewhile
 from operator import eq
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from statehouse._values.credential_names import REDACTED
 from statehouse._values.http_requests import (
+    DISTINCT_CHARS_MIN,
     is_http_error,
     read_texts,
     safe_details,
+    secrets_of,
     urls_of,
     variables_of,
 )
@@ -34,6 +43,17 @@ _ESCAPE_LEVELS: Final = 3
 
 # The user goes too, because many services take a token in its place.
 _USER_AND_PASSWORD: Final = re.compile(r"(?<=://)[^\s/?\"]+(?=@)")
+_USER_AND_UNESCAPED_PASSWORD: Final = re.compile(
+    r"""
+    # A web address often has an `@` in its path, so there a number is a port.
+    (?: (?<=http://) | (?<=https://) | (?<=ws://) | (?<=wss://) )
+        [^\s/?:"\[]* : (?!\d+[/?]) (?: (?!://|\\n) [^\s"@] )+ (?=@)
+    | (?<=://) (?<!http://) (?<!https://) (?<!ws://) (?<!wss://)
+        [^\s/?:"\[]* : (?: (?!://|\\n) [^\s"] )+ (?=@)
+    """,
+    re.VERBOSE,
+)
+"""A password may have a `/` or a `?`, which would otherwise end the host."""
 _URL: Final = re.compile(
     r"""
     (?P<address>
@@ -70,16 +90,30 @@ _ENDS_A_URL: Final = re.compile(r"""[\s'"\\]""")
 _CUT_OFF_URL: Final = re.compile(r"""(?:https?://|(?<=://))[^\s'"]*""")
 _CLOSING_PUNCTUATION: Final = "\\'),.>:;]"
 
+_WORD: Final = re.compile(r"[^\s.,:]+")
+_NETWORK_WORDS: Final = """
+    a all an and attempts body broken chunked closed complete connect connection data disconnected
+    end ended error exceeded failed from handshake host incomplete lost maximum of on operation out
+    peer pool prematurely proxy read reading received redirects refused remote request reset
+    response retries sending server socket the time timed timeout to unexpectedly was while without
+    write writing
+"""
+
 
 def safe_str(error: BaseException) -> str:
     """Return what an effect stores for `str(error)`."""
-    return safe_details(error) if is_http_error(error) else _without_quotes(str(error), error)
+    if is_http_error(error):
+        return safe_details(error)
+    text = str(error)
+    if _http_causes(error):
+        text = _USER_AND_UNESCAPED_PASSWORD.sub(REDACTED, _without_quotes(text, error))
+    return _without_secrets(text, error)
 
 
 def safe_repr(error: BaseException) -> str:
     """Return what a thread stores for `repr(error)`."""
     if not is_http_error(error):
-        return _without_queries(_without_quotes(repr(error), error))
+        return _without_secrets(_without_queries(_without_quotes(repr(error), error)), error)
     details = safe_details(error)
     return f"{type(error).__name__}({details and repr(details)})"
 
@@ -87,19 +121,47 @@ def safe_repr(error: BaseException) -> str:
 def without_failed_urls(text: str, error: BaseException) -> str:
     """Return a thread's text with summaries for the URLs that led to an error, and no queries."""
     causes = _http_causes(error)
-    return _without_queries(_FailedUrls(causes).replace(text) if causes else text)
+    text = _FailedUrls(causes).replace(text) if causes else text
+    return _without_secrets(_without_queries(text), error)
+
+
+def _without_secrets(text: str, error: BaseException) -> str:
+    """Redact the credentials of the requests that led to an error, also if escaped."""
+    secrets = {secret for cause in _with_causes(error) for secret in secrets_of(cause)}
+    in_urls = {quote(secret, safe, errors="replace") for secret in secrets for safe in ("", "/")}
+    in_json = {secret.replace("/", r"\/") for secret in secrets}
+    patterns = map(_pattern_of, _escaped_forms(secrets | in_urls | in_json))
+    return _redact(text, [match.span() for each in patterns for match in re.finditer(each, text)])
+
+
+def _pattern_of(secret: str) -> str:
+    """A short secret, such as the key `x` for a local model, must not take letters from words."""
+    if len(secret) >= DISTINCT_CHARS_MIN:
+        return f"(?i){re.escape(secret)}"
+    return rf"(?:(?<![^\W_])|(?<=\\[nrt])|(?<=%[0-9A-F]{{2}})){re.escape(secret)}(?![^\W_])"
+
+
+def _redact(text: str, spans: Iterable[tuple[int, int]]) -> str:
+    """Replace parts of a text. Those that overlap become one."""
+    parts: list[str] = []
+    position = 0
+    for start, end in sorted(spans):
+        if start >= position:
+            parts += text[position:start], REDACTED
+        position = max(position, end)
+    return "".join(parts) + text[position:]
 
 
 def _without_queries(text: str) -> str:
     """Redact the user, password and query of every URL: nothing tells which of them is a key."""
-
-    def redacted(match: re.Match[str]) -> str:
-        query = (match["query"] or "").rstrip(_CLOSING_PUNCTUATION)
-        if not query:
-            return match[0]
-        return f"{match['address']}<redacted>{match['query'].removeprefix(query)}"
-
-    return _QUERY.sub(redacted, _USER_AND_PASSWORD.sub("<redacted>", text))
+    users = *_USER_AND_PASSWORD.finditer(text), *_USER_AND_UNESCAPED_PASSWORD.finditer(text)
+    spans = [match.span() for match in users]
+    # A `?` before an `@` is part of a password or starts a query, so both readings are cut.
+    masked = _USER_AND_PASSWORD.sub(lambda user: "*" * len(user[0]), text)
+    for match in _QUERY.finditer(masked):
+        if query := (match["query"] or "").rstrip(_CLOSING_PUNCTUATION):
+            spans.append((match.start("query"), match.start("query") + len(query)))
+    return _redact(text, spans)
 
 
 def _without_quotes(text: str, error: BaseException) -> str:
@@ -111,7 +173,7 @@ def _without_quotes(text: str, error: BaseException) -> str:
     urls = _FailedUrls(causes)
     summaries: dict[str, str] = {}
     for cause, summary in causes:
-        for message in _escaped_forms(_messages_of(cause)):
+        for message in _escaped_forms(filterfalse(_is_plain, _messages_of(cause))):
             summaries.setdefault(urls.replace(message), summary)
     return _replace_quotes(urls.replace(text), summaries)
 
@@ -159,7 +221,7 @@ class _FailedUrls:
     def replace(self, text: str) -> str:
         for url in sorted(self._irregular, key=len, reverse=True):
             text = text.replace(url, _ENDS_A_URL.sub(lambda match: quote(match[0]), url))
-        return _URL.sub(self._replacement, _USER_AND_PASSWORD.sub("<redacted>", text))
+        return _URL.sub(self._replacement, _USER_AND_PASSWORD.sub(REDACTED, text))
 
     def _replacement(self, match: re.Match[str]) -> str:
         url = match[0].rstrip(_CLOSING_PUNCTUATION)
@@ -217,6 +279,21 @@ def _messages_of(error: BaseException) -> list[str]:
     long_arguments = [each for each in arguments if len(each) >= _QUOTE_START_CHARS]
     unencodable = [error.object] if isinstance(error, UnicodeEncodeError) else []
     return [*read_texts([error], [str, repr]), *long_arguments, *unencodable]
+
+
+def _is_plain(message: str) -> bool:
+    """Return whether a message, such as "timed out", has only the usual words for a failure.
+
+    Other errors have those words too, without quoting it. Any other word could be a password.
+    """
+    return _plain_words().issuperset(_WORD.findall(message.lower()))
+
+
+@cache
+def _plain_words() -> frozenset[str]:
+    phrases = [*map(os.strerror, errno.errorcode), *(status.phrase for status in HTTPStatus)]
+    words = _WORD.findall(" ".join([_NETWORK_WORDS, *phrases]).lower())
+    return frozenset(filter(str.isalpha, words))
 
 
 def _escaped_forms(texts: Iterable[str]) -> set[str]:

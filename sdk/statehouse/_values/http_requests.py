@@ -1,4 +1,4 @@
-"""Recognises an HTTP library's error, and reads what is safe to store about its request.
+"""Recognises an HTTP library's error, and reads what is safe and what is secret in its request.
 
 The libraries are recognised by the names of their packages, so none of them is imported.
 """
@@ -6,12 +6,15 @@ The libraries are recognised by the names of their packages, so none of them is 
 import re
 import sys
 import traceback
+from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from operator import attrgetter
 from types import FrameType, SimpleNamespace
 from typing import Any, Final
+
+from statehouse._values.credential_names import is_credential
 
 _LIBRARIES: Final = frozenset(
     {"aiohttp", "http", "httpcore", "httpcore2", "httpx", "httpx2", "requests", "urllib", "urllib3"}
@@ -38,6 +41,18 @@ _METHOD_READERS: Final[tuple[_Reader, ...]] = (
     attrgetter("method"),
 )
 _STATUS_READERS: Final = attrgetter("response.status_code"), attrgetter("status")
+_HEADER_READERS: Final[tuple[_Reader, ...]] = (
+    attrgetter("request.headers"),
+    attrgetter("response.request.headers"),
+    attrgetter("request_info.headers"),
+    attrgetter("req.headers"),
+    attrgetter("req.unredirected_hdrs"),
+    # Only a call's argument: the `headers` of an error or a response are what the service sent.
+    lambda call: call.headers if type(call) is SimpleNamespace else {},
+)
+
+DISTINCT_CHARS_MIN: Final = 8
+"""A shorter part of a header, such as a cookie's `en` or `1`, also occurs in texts by chance."""
 
 _METHOD: Final = re.compile(r"[A-Za-z]{3,9}")
 _STATUS: Final = re.compile(r"[1-5]\d\d")
@@ -73,6 +88,50 @@ def urls_of(error: BaseException) -> Iterator[str]:
     """Yield the failed request's URL, as it was sent and as the application passed it."""
     urls = read_texts(chain(_sources(error), _redirects(error)), _URL_READERS)
     return (url for url in urls if "/" in url or "?" in url)
+
+
+def secrets_of(error: BaseException) -> Iterator[str]:
+    """Yield the credentials in a failed request's headers.
+
+    The error need not be a library's. That of a service's SDK has the request too, and a function
+    that raises its own error may have the response in a variable.
+    """
+    variables = [each for each in variables_of(error) if _is_library(type(each).__module__)]
+    for source in chain(_sources(error), variables):
+        for name, value in _headers_of(source):
+            if is_credential(name):
+                yield from filter(None, _secrets_in(name, value.strip()))
+
+
+def _headers_of(source: Any) -> list[tuple[str, str]]:
+    headers = []
+    for read in _HEADER_READERS:
+        with suppress(Exception):
+            headers += [
+                (_text(name), _text(value)) for name, value in read(source).items() if value
+            ]
+    return headers
+
+
+def _text(part: object) -> str:
+    return part.decode("latin-1") if isinstance(part, bytes) else str(part)
+
+
+def _secrets_in(name: str, value: str) -> list[str]:
+    """Return a header's value, and the parts of it that a service may quote alone."""
+    if name.lower() == "cookie":
+        cookies = [cookie.partition("=")[2].strip('" ') for cookie in value.split(";")]
+        return [value, *(each for each in cookies if len(each) >= DISTINCT_CHARS_MIN)]
+    scheme, _, token = value.partition(" ")
+    token = token.strip()
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            user, _, password = b64decode(token).decode(errors="replace").partition(":")
+            # Many services take a key in place of the user.
+            is_user_secret = not password or len(user) >= DISTINCT_CHARS_MIN
+            return [value, token, password, user if is_user_secret else ""]
+    has_scheme = name.lower().endswith("authorization") or scheme.lower() == "bearer"
+    return [value, token] if has_scheme else [value]
 
 
 def read_texts(sources: Iterable[Any], readers: Iterable[_Reader]) -> Iterator[str]:

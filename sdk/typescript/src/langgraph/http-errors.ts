@@ -27,6 +27,17 @@ const QUOTED_HEADER = /(Headers\.\w+: ).*?( is an invalid header (?:name|value)|
 const NODE_FETCH_HEADER = /^.*( is not a legal HTTP header (?:name|value))/s;
 const URL_IN_TEXT = /:\/\/|^[^/?]*\/[^?]*\?./;
 const USER_AND_PASSWORD = /(?<=:\/\/)[^\s/?"]+(?=@)/g;
+/**
+ * A password may have a `/` or a `?`, which would otherwise end the host. But a web address often
+ * has an `@` in its path, so there a number is a port.
+ */
+const USER_AND_UNESCAPED_PASSWORD = new RegExp(
+  [
+    /(?<=(?:http|ws)s?:\/\/)[^\s/?:"[]*:(?!\d+[/?])(?:(?!:\/\/)[^\s"@])+(?=@)/.source,
+    /(?<=:\/\/)(?<!(?:http|ws)s?:\/\/)[^\s/?:"[]*:(?:(?!:\/\/)[^\s"])+(?=@)/.source,
+  ].join("|"),
+  "g",
+);
 /** A query may have been rejected for its spaces. The last case skips a path, to stay linear. */
 const QUERY =
   /(:\/\/[^\s"?]*\?|\/[^\s"?]*\?(?=[\w%.[\]-]+=))([^\s"]+(?:(?: [^\s"&]+){1,20}&[\w%.-]+=[^\s"]*)*)|\/[^\s"?]*/g;
@@ -57,12 +68,30 @@ function safeMessage(name: string, message: string): string {
 
 /** Redact the user, password and query of every URL: nothing tells which of them is a key. */
 function withoutQueries(message: string): string {
-  return message
-    .replace(USER_AND_PASSWORD, REDACTED)
-    .replace(QUERY, (text, address?: string, query = "") => {
-      const closing = CLOSING_PUNCTUATION.exec(query)?.[0] ?? "";
-      return closing === query ? text : `${address}${REDACTED}${closing}`;
-    });
+  const spans = [USER_AND_PASSWORD, USER_AND_UNESCAPED_PASSWORD]
+    .flatMap((pattern) => [...message.matchAll(pattern)])
+    .map((user): Span => [user.index, user.index + user[0].length]);
+  // A `?` before an `@` is part of a password or starts a query, so both readings are cut.
+  const masked = message.replace(USER_AND_PASSWORD, (user) => "*".repeat(user.length));
+  for (const match of masked.matchAll(QUERY)) {
+    const [, address = "", query = ""] = match;
+    const start = match.index + address.length;
+    const { length } = query.replace(CLOSING_PUNCTUATION, "");
+    if (length > 0) spans.push([start, start + length]);
+  }
+  return redact(message, spans);
+}
+
+type Span = [start: number, end: number];
+
+/** Replace parts of a text. Those that overlap become one. */
+function redact(text: string, spans: Span[]): string {
+  let [result, position] = ["", 0];
+  for (const [start, end] of spans.sort(([left], [right]) => left - right)) {
+    if (start >= position) result += text.slice(position, start) + REDACTED;
+    position = Math.max(position, end);
+  }
+  return result + text.slice(position);
 }
 
 /** Return as much as the message has of a text such as `POST https://bank.example, status 503`. */

@@ -142,6 +142,19 @@ test.each([
   expect(await storedMessage(() => Promise.reject(error))).toBe(stored);
 });
 
+test.each([
+  ["pg://app:Zq/s3cret=@db/a", "pg://<redacted>@db/a"],
+  ["pg://app:12/s3cret@db/a?key=s3cret", "pg://<redacted>@db/a?<redacted>"],
+  ["smtp://ada@a.example:a@b/s3cret@mail", "smtp://<redacted>@mail"],
+  ["https://app:/s3cret/@sms.example/@ada", "https://<redacted>@sms.example/@ada"],
+  ["pg://app:s3cret?s3cret@db/a", "pg://<redacted>"],
+  ["pg://db:5432/a?user=ada@a.example&key=s3cret", "pg://<redacted>"],
+  ["https://npm.example:8443/@s3cret/tool", "https://npm.example:8443/@s3cret/tool"],
+])("what is stored of the URL %s", async (url, stored) => {
+  const error = new Error(`no answer from "${url}"`);
+  expect(await storedMessage(() => Promise.reject(error))).toBe(`no answer from "${stored}"`);
+});
+
 test("the application's own error keeps its links, without their passwords and queries", async () => {
   const messageWith = (user: string, query: string) =>
     `Why? See (https://shop.example/orders?${query}),\n/send?${query} of AT&T or pg://${user}@db/a. And/or? ^/a/?$`;

@@ -5,12 +5,14 @@ import base64
 import json
 import socket
 import threading
+import urllib.parse
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
 import aiohttp
 import httpx
+import openai
 import pytest
 import requests
 from langgraph.graph import START, MessagesState, StateGraph
@@ -33,8 +35,17 @@ class Service(BaseHTTPRequestHandler):
         if self.path.startswith("/garbage"):
             self.wfile.write(f"{KEY}\r\n\r\n".encode())
             return
+        if self.path.startswith("/echo"):
+            key = self.headers["Authorization"].split()[-1]
+            body = json.dumps({"error": {"message": f"Not valid: {key}"}}).encode()
+            self.send_response(401)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+            return
         status = {"/moved": 307, "/older": 307, "/bytes": 200}.get(self.path[:6], 503)
         self.send_response(status, KEY)
+        self.send_header("Access-Control-Allow-Credentials", "true")
         self.send_header("Location", "/send" if "older" in self.path else f"/moved/{KEY}")
         self.end_headers()
         self.wfile.write(KEY.encode() + b"\xff")
@@ -184,6 +195,80 @@ def test_an_error_of_the_applications_callback_keeps_its_message():
 
     with httpx.Client(transport=httpx.MockTransport(answer)) as http:
         assert safe_str(error_of(http.get, "https://sms.example/send")) == ADVICE
+
+
+def test_a_key_that_a_model_service_echoes_is_redacted(origins):
+    http = openai.DefaultHttpxClient(trust_env=False)
+    with openai.OpenAI(api_key=KEY, base_url=f"{origins.open}/echo", http_client=http) as model:
+        error = error_of(lambda: model.chat.completions.create(model="m", messages=[]))
+    assert safe_str(error) == str(error).replace(KEY, "<redacted>") != str(error)
+    assert safe_repr(error) == repr(error).replace(KEY, "<redacted>")
+
+
+@pytest.mark.parametrize("send", LIBRARIES)
+@pytest.mark.parametrize("key", [KEY, f"{KEY}/+'=", f"{KEY}\n"])
+def test_a_headers_key_is_redacted_in_any_form(origins, send, key):
+    cause = error_of(send, f"{origins.open}/send", key)
+    for form in (key, key.upper(), repr(key), json.dumps(key), urllib.parse.quote_plus(key)):
+        error = caused(RuntimeError(f"refused x{form}x {ADVICE}"), cause)
+        assert KEY not in (safe_str(error) + safe_repr(error)).lower()
+        assert safe_str(error).endswith(ADVICE)
+
+
+@pytest.mark.parametrize(
+    ("options", "message", "stored"),
+    [
+        ({"headers": {"Authorization": "Bearer x"}}, "x is no next key", "* is no next key"),
+        ({"headers": {"Api-Key": "EMPTY"}}, "EMPTY is empty", "* is empty"),
+        ({"auth": ("api", "pw")}, "the api refuses pw", "the api refuses *"),
+        ({"auth": (KEY, "")}, f"no user {KEY}", "no user *"),
+        ({"headers": {"Cookie": f"n=1; id={KEY}"}}, f"1 session: {KEY}", "1 session: *"),
+        ({"headers": {"Idempotency-Key": "order-1043"}}, "order-1043", "order-1043"),
+        ({}, "retry is true", "retry is true"),
+    ],
+)
+def test_an_error_beside_a_response_loses_only_its_credentials(origins, options, message, stored):
+    def send():
+        with httpx.Client(trust_env=False, verify=False) as http:
+            response = http.post(f"{origins.open}/send", **options)
+        if response.is_error:
+            raise RuntimeError(message)
+
+    assert safe_str(error_of(send)) == stored.replace("*", "<redacted>")
+
+
+def test_a_timeout_keeps_its_words():
+    http = openai.DefaultHttpxClient(trust_env=False)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        options = {"base_url": f"http://127.0.0.1:{silent.getsockname()[1]}", "max_retries": 0}
+        with openai.OpenAI(api_key=KEY, timeout=0.1, http_client=http, **options) as model:
+            error = error_of(model.models.list)
+    assert safe_repr(error) == "APITimeoutError('Request timed out.')"
+
+
+@pytest.mark.parametrize("message", ["swordfish", "open sesame", "Bad password swordfish."])
+def test_a_quote_of_words_that_could_be_a_secret_is_replaced(message):
+    error = caused(RuntimeError(f"Sorry: {message}"), requests.HTTPError(message))
+    assert safe_str(error) == "Sorry: <HTTPError>"
+
+
+@pytest.mark.parametrize(
+    ("url", "stored"),
+    [
+        ("postgresql+psycopg://app:Zq/s3cret=@db/a", "postgresql+psycopg://<redacted>@db/a"),
+        ("pg://app:12/s3cret@db/a?key=s3cret", "pg://<redacted>@db/a?<redacted>"),
+        ("smtp://ada@a.example:a@b/s3cret@mail", "smtp://<redacted>@mail"),
+        ("https://app:/s3cret/@sms.example/@ada", "https://<redacted>@sms.example/@ada"),
+        ("pg://app:s3cret?s3cret@db/a", "pg://<redacted>"),
+        ("pg://db:5432/a?user=ada@a.example&key=s3cret", "pg://<redacted>"),
+        ("https://npm.example:8443/@scope/tool", "https://npm.example:8443/@scope/tool"),
+        ("https://social.example/@ada", "https://social.example/@ada"),
+    ],
+)
+def test_a_password_may_have_a_slash_or_a_question_mark(url, stored):
+    assert safe_repr(OSError(f'no answer from "{url}"')) == repr(
+        OSError(f'no answer from "{stored}"')
+    )
 
 
 def graph_of(node, saver):
