@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 
 class Response(NamedTuple):
@@ -87,6 +87,18 @@ def _messages(lines) -> Iterator[dict[str, str]]:
 
 def put(agent_id: str, key: str, value: Any) -> dict[str, Any]:
     return {"op": "put", "agent_id": agent_id, "key": key, "value": value}
+
+
+def acquire_lease(gateway: Gateway, agent_id: str) -> dict[str, Any]:
+    """Acquire an agent's lease "lock", and return the fields that name this acquisition."""
+    names = {"agent_id": agent_id, "name": "lock"}
+    acquisition = {"op": "acquire_lease", "holder": "worker", "ttl": 600} | names
+    response = gateway.call("commit", operations=[acquisition])
+    return names | {"token": response["commit_ts"], "epoch": response["epoch"]}
+
+
+def lease_header(*leases: dict[str, Any]) -> str:
+    return ", ".join(map(urlencode, leases))
 
 
 @contextmanager

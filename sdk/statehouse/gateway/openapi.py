@@ -8,6 +8,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from statehouse import __version__
+from statehouse.gateway import leases
 from statehouse.gateway.call import Body, Call, Count
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.errors import ErrorBody
@@ -19,6 +20,11 @@ _WATCH: Final = """\
 Each server-sent event has one commit as its data, and its commit_ts as its id. A message with only
 an id reports progress; one is sent after 15 idle seconds. To resume without gaps or repeats, send
 the last id in `Last-Event-ID`. An event of type `error` has an `ErrorBody`, and ends the stream."""
+
+_LEASE: Final = (
+    f"Write only while this lease is held, or else fail with `LeaseLost`: `{leases.HEADER_FORM}`,"
+    " with URL-encoded names. Separate several by commas."
+)
 
 
 class Health(msgspec.Struct):
@@ -87,6 +93,7 @@ def _operation(call: Call, request: Schema, response: Schema) -> Schema:
             " COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0."
         )
         parameters.append(_parameter("Idempotency-Key", "header", text))
+        parameters.append(_parameter(leases.HEADER, "header", _LEASE))
     return {
         "operationId": call.name.replace("/", "_"),
         "tags": [call.name.partition("/")[0]],

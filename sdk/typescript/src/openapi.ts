@@ -1125,7 +1125,9 @@ export interface components {
         };
         /**
          * AcquireLease
-         * @description Take a named lock for `ttl` seconds, or fail with `LeaseHeld`. Its token is the commit_ts.
+         * @description Take a named lock for `ttl` seconds, or fail with `LeaseHeld`.
+         *
+         *     Its `token` is the response's `commit_ts`, and counts only in the response's `epoch`.
          */
         AcquireLease: {
             /** @enum {unknown} */
@@ -1146,6 +1148,8 @@ export interface components {
             agent_id: string;
             name: string;
             token: number;
+            /** @default null */
+            epoch?: number | null;
         };
         /**
          * ReleaseLease
@@ -1157,6 +1161,8 @@ export interface components {
             agent_id: string;
             name: string;
             token: number;
+            /** @default null */
+            epoch?: number | null;
         };
         /**
          * Precondition
@@ -1187,7 +1193,7 @@ export interface components {
          * @description `versions` and `results` have one entry for each operation.
          *
          *     `duplicate` means that an earlier request with this idempotency key made the commit. With a
-         *     retry key, a repeat may also report false.
+         *     retry key, a repeat may also report false. `epoch` is that of the leases that it acquired.
          */
         CommitResponse: {
             commit_ts: number;
@@ -1195,6 +1201,7 @@ export interface components {
             versions: number[];
             results: (string | number | boolean | null)[];
             duplicate: boolean;
+            epoch?: number;
         };
         /**
          * ReplayRequest
@@ -3412,6 +3419,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3697,6 +3706,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3730,6 +3741,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3763,6 +3776,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3852,6 +3867,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3885,6 +3902,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3946,6 +3965,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3979,6 +4000,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -4012,6 +4035,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -4073,6 +4098,8 @@ export interface operations {
                 traceparent?: string;
                 /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
+                /** @description Write only while this lease is held, or else fail with `LeaseLost`: `agent_id=AGENT&name=NAME&token=TOKEN&epoch=EPOCH`, with URL-encoded names. Separate several by commas. */
+                "Statehouse-Lease"?: string;
             };
             path: {
                 /** @description Such as "default". */

@@ -10,8 +10,8 @@ one lock only the innermost counts.
 
 import os
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
 from typing import Final, Literal
 
@@ -40,11 +40,14 @@ class Block:
     """One acquisition of a lease in a block.
 
     `client` identifies a client, its views, and the twin that an integration makes of it.
+    `is_remote` means that a caller of the gateway holds the lease, and that the block is one of its
+    requests. Such a block fences the commits to all agents.
     """
 
-    def __init__(self, client: ClientConfig, lease: HeldLease) -> None:
+    def __init__(self, client: ClientConfig, lease: HeldLease, *, is_remote: bool = False) -> None:
         self.client = client
         self.lease = lease
+        self.is_remote = is_remote
         self.phase: Literal["held", "releasing", "released", "lost"] = "held"
         self._token = lease.commit_ts
         self._entry: Token[None] | None = None
@@ -85,6 +88,18 @@ class Block:
             )
         return commits.expects_lease(self.lease)
 
+    def note_commit(self, operations: Sequence[bytes]) -> None:
+        """Let a request go on that has ended its own lease, by removing the lease's agent.
+
+        Otherwise a thread would be deleted, and then never erased.
+        """
+        if self.is_remote and any(
+            (each.namespace, each.agent_id) == lock_of(self.lease)[:2]
+            for each in _decoded(operations)
+            if each.system_change.HasField("removal")
+        ):
+            self.phase = "released"
+
     def _others(self) -> tuple["Block", ...]:
         return tuple(block for block in _current() if block.lease is not self.lease)
 
@@ -99,6 +114,19 @@ class Block:
         return self.phase == "released"
 
 
+@contextmanager
+def requiring(client: ClientConfig, leases: Sequence[HeldLease]) -> Iterator[None]:
+    """Fence the client's commits to any agent, with leases that another process holds."""
+    required = tuple(Block(client, lease, is_remote=True) for lease in leases)
+    token = blocks.set(required)
+    try:
+        yield
+    finally:
+        for block in required:
+            block.phase = "released"  # Tasks that it started have a copy of the context.
+        blocks.reset(token)
+
+
 def lock_of(lease: HeldLease) -> tuple[str, str, str]:
     """Return what all acquisitions of one lock have in common."""
     return lease.namespace, lease.agent_id, lease.name
@@ -111,6 +139,10 @@ def _current() -> tuple[Block, ...]:
     return current
 
 
+def _decoded(operations: Sequence[bytes]) -> Sequence[state.Operation]:
+    return state.CommitRequest.FromString(b"".join(operations)).operations
+
+
 async def fences_of(session: Session, operations: Sequence[bytes]) -> list[Block]:
     """Return the blocks that fence a commit of these encoded operations."""
     innermost = {
@@ -118,9 +150,8 @@ async def fences_of(session: Session, operations: Sequence[bytes]) -> list[Block
     }
     if not innermost:
         return []
-    written = state.CommitRequest.FromString(b"".join(operations)).operations
-    agents = {(operation.namespace, operation.agent_id) for operation in written}
-    own = [block for lock, block in innermost.items() if lock[:2] in agents]
+    agents = {(operation.namespace, operation.agent_id) for operation in _decoded(operations)}
+    own = [block for lock, block in innermost.items() if block.is_remote or lock[:2] in agents]
     give_up_at_s = session.deadline_s()
     while any(block.phase == "releasing" for block in own) and time.monotonic() < give_up_at_s:
         await session.sleep(_RELEASE_POLL_S)

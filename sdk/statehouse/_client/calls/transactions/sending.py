@@ -59,6 +59,8 @@ async def commit(session: Session, tx: BaseTransaction) -> int:
             fence.lease._cleanups.discard(tx)
     if outside_reads.blocks.get():
         outside_reads.note_commit(session.config, tx._operations, response)
+    for fence in fences:
+        fence.note_commit(tx._operations)
     return _record_commit(tx, response)
 
 
