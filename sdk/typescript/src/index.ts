@@ -20,6 +20,7 @@ export {
   type Written,
 } from "./errors.js";
 export type { Json } from "./json.js";
+export type { LeaseOptions, LeaseToken } from "./lease.js";
 export type { Listing } from "./listing.js";
 export type {
   ConversationOptions,
