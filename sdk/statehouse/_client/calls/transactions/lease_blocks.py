@@ -47,7 +47,8 @@ class Block:
     def __init__(self, client: ClientConfig, lease: HeldLease, *, is_remote: bool = False) -> None:
         self.client = client
         self.lease = lease
-        self.is_remote = is_remote
+        self._is_remote = is_remote
+        self._has_removed_agent = False
         self.phase: Literal["held", "releasing", "released", "lost"] = "held"
         self._token = lease.commit_ts
         self._entry: Token[None] | None = None
@@ -89,16 +90,24 @@ class Block:
         return commits.expects_lease(self.lease)
 
     def note_commit(self, operations: Sequence[bytes]) -> None:
-        """Let a request go on that has ended its own lease, by removing the lease's agent.
-
-        Otherwise a thread would be deleted, and then never erased.
-        """
-        if self.is_remote and any(
-            (each.namespace, each.agent_id) == lock_of(self.lease)[:2]
+        """Notice if the block has ended its own lease, by removing the lease's agent."""
+        self._has_removed_agent |= any(
+            self._is_to_agent(each) and each.system_change.HasField("removal")
             for each in _decoded(operations)
-            if each.system_change.HasField("removal")
-        ):
-            self.phase = "released"
+        )
+
+    def fences(self, operations: Sequence[state.Operation]) -> bool:
+        """Return whether a commit of these operations requires the lease."""
+        # A deletion that has removed the agent must finish, or its thread would never be erased.
+        if self._is_remote:
+            return not self._has_removed_agent
+        own = [each for each in operations if self._is_to_agent(each)]
+        if self._has_removed_agent:
+            return not all(each.system_change.HasField("erasure") for each in own)
+        return bool(own)
+
+    def _is_to_agent(self, operation: state.Operation) -> bool:
+        return (operation.namespace, operation.agent_id) == lock_of(self.lease)[:2]
 
     def _others(self) -> tuple["Block", ...]:
         return tuple(block for block in _current() if block.lease is not self.lease)
@@ -150,8 +159,8 @@ async def fences_of(session: Session, operations: Sequence[bytes]) -> list[Block
     }
     if not innermost:
         return []
-    agents = {(operation.namespace, operation.agent_id) for operation in _decoded(operations)}
-    own = [block for lock, block in innermost.items() if block.is_remote or lock[:2] in agents]
+    written = _decoded(operations)
+    own = [block for block in innermost.values() if block.fences(written)]
     give_up_at_s = session.deadline_s()
     while any(block.phase == "releasing" for block in own) and time.monotonic() < give_up_at_s:
         await session.sleep(_RELEASE_POLL_S)
