@@ -125,7 +125,8 @@ class AgentVerifier:
         if self._store.verified_agents is not self._agents:
             raise _StartOverError
         if bad_commit_ts := self._agents.bad_commit_ts:
-            self._agents.bad_commit_ts = 0
             await self._report(bad_commit_ts)
+            # Only now, because this keeps reads from the pool until the store has the finding.
+            self._agents.bad_commit_ts = 0
         if self._store.has_corrupt_file:
             raise _StartOverError

@@ -190,7 +190,7 @@ class PagePool:
                         self._mark(layer.entries[index], row_key, commit_ts)
 
     def successor(self, commit_ts: int) -> "PagePool":
-        """Returns the pool for another database. This one keeps no page from now on."""
+        """Returns an empty pool to replace this one, which keeps no page from now on."""
         with self._lock:
             successor = PagePool(self.capacity_bytes, commit_ts, self.counts)
             self.capacity_bytes = self.size_bytes = 0

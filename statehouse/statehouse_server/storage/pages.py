@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import (
     Table,
     agent_key,
@@ -147,7 +148,7 @@ class PageReader:
         while position > start:
             if (found := self._pool.find(keys, position, self._at, reverse=True)) is not None:
                 rows, extent = None, found.entry.extent
-                page, entry = yield from self._up_to_date(keys, found)
+                page, entry = yield from self._up_to_date(keys, found, start, position)
             else:
                 rows = rows or (yield from self._rows_up_to(scope, position))
                 gap_start = self._pool.gap_start(keys, start, position, self._at)
@@ -168,7 +169,7 @@ class PageReader:
         while position < end:
             if (found := self._pool.find(keys, position, self._at)) is not None:
                 rows, extent = None, found.entry.extent
-                page, entry = yield from self._up_to_date(keys, found)
+                page, entry = yield from self._up_to_date(keys, found, position, end)
             elif scope.is_agent_prefix and not self.has_room:
                 break
             else:
@@ -198,11 +199,17 @@ class PageReader:
         return self._pool.add(keys, extent, page, self._at, self._epoch) if self.has_room else None
 
     def _up_to_date(
-        self, keys: Keys, found: Found
+        self, keys: Keys, found: Found, start: bytes, end: bytes
     ) -> Generator[Pause, None, tuple[Page, Entry | None]]:
+        """Returns a page whose rows with start < key <= end are right, and its entry if all are."""
         if not found.stale_keys:
             return found.page, found.entry
-        page = yield from self._refreshed(found)
+        try:
+            page = yield from self._refreshed(found.page, found.stale_keys)
+        except RequestError:
+            # Another key of the page, such as a trimmed one, must not fail this read or be named.
+            wanted = [row_key for row_key in found.stale_keys if start < row_key <= end]
+            return (yield from self._refreshed(found.page, wanted)), None
         return page, self._keep(keys, found, page)
 
     def _keep(self, keys: Keys, found: Found, page: Page) -> Entry | None:
@@ -214,10 +221,10 @@ class PageReader:
             return None
         return found.entry if self._pool.update(found.entry, page, self._at) else None
 
-    def _refreshed(self, found: Found) -> Generator[Pause, None, Page]:
+    def _refreshed(self, page: Page, row_keys: list[bytes]) -> Generator[Pause, None, Page]:
         changes: dict[bytes, PageRow | None] = {}
         verified = set[tuple[str, str]]()
-        for row_key in found.stale_keys:
+        for row_key in row_keys:
             namespace, agent_id, key = names(row_key)
             if (namespace, agent_id) not in verified:
                 verified.add((namespace, agent_id))
@@ -227,7 +234,7 @@ class PageReader:
             agent = agent_key(namespace, agent_id)
             changes[row_key] = PageRow.of(agent, record) if record and is_live else None
             yield None
-        return found.page.replaced(changes)
+        return page.replaced(changes)
 
     def _read_page(
         self, scope: Scope, rows: Iterator[PageRow | Pause], start: bytes, end: bytes

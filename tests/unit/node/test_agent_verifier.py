@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, closing
 import pytest
 from statehouse.errors import HistoryRewrittenError
 from statehouse_server.core.keys import Table, agent_key, latest_key
+from statehouse_server.core.pages import AgentScan, Scope
 from statehouse_server.node import agent_verifier
 from statehouse_server.node.agent_verifier import AgentVerifier
 from statehouse_server.node.node import Node
@@ -165,5 +166,50 @@ def test_check_outlives_the_read_that_queued_it_and_its_failure_is_in_the_status
             await until(lambda: node.node.status().failed_verification)
             with pytest.raises(HistoryRewrittenError, match="key 'k29' has the wrong hash"):
                 await client.scan_prefix("a", "k0", verified=True)
+
+    asyncio.run(scenario())
+
+
+async def passes_verify(client):
+    return [step async for step in client.integrity.verify()][-1].ok
+
+
+@pytest.mark.parametrize("finder", ["the background check", "verify"])
+def test_no_query_is_served_from_the_pool_after_a_finding(tmp_path, monkeypatch, finder):
+    monkeypatch.setattr(Node, "_step_down", lambda _: asyncio.sleep(0, False))
+    if finder == "verify":
+        monkeypatch.setattr(AgentVerifier, "run", lambda _: asyncio.Event().wait())
+
+    async def scenario():
+        async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
+            async with client.begin_transaction() as tx:
+                for number in range(30):
+                    tx.write("a", f"k{number:02}", "water")
+            await client.put("b", "k", "water")
+            store, removed = node.files.store, latest_key(*NAMES, "k07")
+            row = store._database.get(Table.LATEST, removed)
+            store._database.write([], [(Table.LATEST, removed)])
+            # Without an await, so that the node cannot have begun its check.
+            with store.view() as view:
+                spans = view.page_reader(view.commit_ts).spans(AgentScan(Scope(*NAMES, "")))
+                assert sum(len(span.indexes) for span in spans if span) == 29
+
+            if finder == "verify":
+                assert not await passes_verify(client)
+            await until(lambda: node.node.status().failed_verification)
+            await until(lambda: not store.verified_agents.bad_commit_ts)
+            if finder != "verify":
+                with pytest.raises(HistoryRewrittenError):
+                    await client.count("a")
+            store._database.write([(Table.LATEST, removed, row)], [])
+            if finder == "verify":
+                assert await client.count("a") == 30
+            assert await client.count("b") == 1
+            assert not store.page_pool.counts.hits
+
+            assert await passes_verify(client)
+            assert not store.page_pool.size_bytes
+            assert [await client.count("b") for _ in range(2)] == [1, 1]
+            assert store.page_pool.counts.hits
 
     asyncio.run(scenario())
