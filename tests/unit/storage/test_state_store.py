@@ -6,9 +6,11 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
@@ -28,6 +30,7 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.model import Committed, Kind
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Ownership
 from statehouse_server.rpc.wire.events import event_field
+from statehouse_server.storage import state_store
 from statehouse_server.storage.mvcc.erasures import erasure_at
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
@@ -381,6 +384,44 @@ class TestCheckpoint:
         eventually(store.prepare_checkpoint, description="the tables on disk")
         property_name = "rocksdb.num-entries-active-mem-table"
         assert {table.property_value(property_name) for table in store._database._tables} == {"0"}
+
+    @pytest.fixture
+    def slow_disk(self, store, monkeypatch):
+        """Each flush takes the next of `flushes_s`, on a clock that only flushes advance."""
+        disk, flush = SimpleNamespace(now_s=0.0, flushes_s=[]), store._database.flush
+
+        def slow_flush():
+            flush()
+            disk.now_s += disk.flushes_s.pop(0)
+
+        monkeypatch.setattr(store._database, "flush", slow_flush)
+        clock = SimpleNamespace(monotonic=lambda: disk.now_s, sleep=time.sleep)
+        monkeypatch.setattr(state_store, "time", clock)
+        return disk
+
+    @pytest.mark.parametrize("purpose", ["backup", "snapshot"])
+    @pytest.mark.parametrize(
+        "flushes_s",
+        [[0.01], [8, 4, 2, 0.5, 0.05], [8, 4, 4], [8, 12]],
+        ids=["fast disk", "slow disk", "fixed cost", "faster writer"],
+    )
+    def test_flushes_again_while_each_flush_is_shorter(
+        self, store, tmp_path, slow_disk, purpose, flushes_s
+    ):
+        slow_disk.flushes_s = [*flushes_s, "unused"]
+        if purpose == "backup":
+            store.copy(tmp_path / "copy")
+        else:
+            eventually(store.prepare_checkpoint, description="the flushes")
+        assert slow_disk.flushes_s == ["unused"]
+
+    def test_a_snapshot_does_not_rely_on_the_flush_for_an_abandoned_one(self, store, slow_disk):
+        slow_disk.flushes_s = [0.01, 0.01]
+        eventually(store.prepare_checkpoint, description="the first flush")
+        Log(store).commit(write("k"))
+        slow_disk.now_s += 60
+        eventually(store.prepare_checkpoint, description="the second flush")
+        assert store._database.wal_files() == {}
 
     def test_a_flush_beside_a_writer_leaves_all_tables_at_the_same_commit(self, store, tmp_path):
         log = Log(store)

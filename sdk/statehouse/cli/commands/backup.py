@@ -547,26 +547,29 @@ class BackupJob:
         return _CorruptNodeError(f"{problem}. {REPLACE_CORRUPT_MEMBER}")
 
     def _choose_node(self) -> NodeStatus:
-        """Pick an up-to-date node, preferring the source of our tables, then a follower."""
-        nodes = self._serving_nodes()
-        newest = max(nodes, key=lambda node: (node.commit_ts, self._preference(node)))
+        """Pick an up-to-date node, preferring a follower, then the source of our tables."""
+        nodes = sorted(self._serving_nodes(), key=self._preference, reverse=True)
+        newest = max(nodes, key=lambda node: node.commit_ts)
         if self._stale:
             return newest
-        # A healthy follower applies a commit shortly after the leader does.
-        preferred = max(nodes, key=self._preference)
         deadline_s = time.monotonic() + _CATCH_UP_S
-        while preferred.commit_ts < self._required_ts and time.monotonic() < deadline_s:
-            time.sleep(_POLL_S)
-            preferred = self._client.cluster.status(preferred.address)
-        up_to_date_nodes = [
-            node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts
-        ]
-        if not up_to_date_nodes:
-            raise self._lag_error(newest.name, newest.commit_ts)
-        return max(up_to_date_nodes, key=self._preference)
+        for node in nodes:
+            if self._catches_up(node, deadline_s):
+                return node
+        raise self._lag_error(newest.name, newest.commit_ts)
 
     def _preference(self, node: NodeStatus) -> tuple[bool, bool, bool]:
-        return node.node_uuid == self._node_uuid, node.role != "leader", bool(node.leader_name)
+        # Copying the leader slows every commit, and on a slow disk it can cause an election.
+        return node.role != "leader", node.node_uuid == self._node_uuid, bool(node.leader_name)
+
+    def _catches_up(self, node: NodeStatus, deadline_s: float) -> bool:
+        """Wait for the required commit, which a healthy follower applies soon after the leader."""
+        while node.commit_ts < self._required_ts:
+            time.sleep(_POLL_S)
+            node = self._client.cluster.status(node.address)
+            if time.monotonic() >= deadline_s:
+                break
+        return node.commit_ts >= self._required_ts
 
     def _serving_nodes(self) -> list[NodeStatus]:
         """Return the members that can be copied. Raises UnavailableError if there are none."""

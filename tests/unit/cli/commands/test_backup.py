@@ -245,6 +245,27 @@ def test_skips_a_lagging_follower_even_if_it_has_the_base(ctl, ts, faults, tmp_p
         assert (result["commit_ts"], result["stale"], result["node_name"]) == (ts(0), False, "n3")
 
 
+def test_copies_the_leader_only_if_no_follower_can_serve(ctl, faults, tmp_path):
+    def copied_node(name, *options):
+        return json.loads(ctl("backup", *options, tmp_path / name, "-o", "json").out)["node_name"]
+
+    faults.lag = {"n2": 1, "n3": 1}
+    assert copied_node("base") == "n1"
+    faults.lag = {}
+    assert copied_node("next", "--since", tmp_path / "base") == "n2"
+    assert copied_node("named", "--since", tmp_path / "base", "--node", "n1") == "n1"
+
+
+def test_copies_a_follower_that_caught_up_while_it_waited_for_another(
+    ctl, faults, tmp_path, monkeypatch
+):
+    faults.lag = {"n2": 1, "n3": 1}
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda _: faults.lag.pop("n3", None)})
+    monkeypatch.setattr(backup, "time", clock)
+    assert ctl("backup", tmp_path / "a").code == 0
+    assert faults.requests == [("n3", 0)]
+
+
 @pytest.mark.parametrize("lag_in_status", [True, False])
 def test_named_lagging_node_fails(ctl, ts, faults, tmp_path, monkeypatch, lag_in_status):
     faults.lag["n2"], faults.lag_in_status = 1, lag_in_status
