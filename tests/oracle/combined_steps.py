@@ -468,7 +468,7 @@ class Steps:
         client, allowed = self.client(agent), self.trimmed(agent, at)
         result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), required, allowed)
         if result is not REJECTED:
-            self._check_copies("restore", self.adopt_copies(agent, agent, at), expected)
+            self._check_copies("restore", self._adopt_undo(agent, at), expected)
             self.check_owned(expected, agent, agent, at)
 
     def revert(self):
@@ -499,8 +499,14 @@ class Steps:
         self.log("revert", agent, commit_ts)
         client, before = self.client(agent), model.restorable(agent, "", commit_ts - 1)
         if self.attempt(lambda: client.revert(agent, commit_ts), required, allowed) is not REJECTED:
-            written = self.adopt_copies(agent, agent, commit_ts - 1)
+            written = self._adopt_undo(agent, commit_ts - 1)
             self._check_copies("revert", written, {key: before.get(key) for key in keys})
+
+    def _adopt_undo(self, agent, at):
+        written = self.adopt_copies(agent, agent, at)
+        if written:
+            self.model.undone[self.model.commit_ts] = at
+        return written
 
     def _check_copies(self, subject, written, expected):
         check(f"the writes of the {subject}", written, expected)
@@ -553,7 +559,7 @@ class Steps:
             != bool(model.version_with_ttl(target, key, model.commit_ts))
         }
         # The target's inherited ttl is no change of its own, so the source's delete still counts.
-        expired = {key for key in decisions if True in model.ended_by_inherited_ttl(target, key)}
+        expired = {key for key in decisions if True in self._endings(source, target, key)[1]}
         unexpected = decisions.keys() - different - reattached - expired
         check("merged keys that do not differ", unexpected, set())
         for key in sorted(different):
@@ -569,9 +575,17 @@ class Steps:
             require(decision in allowed, f"merge of {key!r}: {decision}, not {allowed}; {sides}")
             self.counts[f"merged key: {decision}"] += 1
 
+    def _endings(self, source, target, key):
+        """For each side, the possible answers to whether an expiry leaves the key unchanged."""
+        model, base = self.model, self.model.merge_base(source, key)
+        is_copy = model.has_inherited(target, key, base)
+        return (
+            model.base_ran_out(source, key, base),
+            model.base_ran_out(target, key, base) if is_copy else {False},
+        )
+
     def _allowed_decisions(self, agents, key, values, base):
-        """The expiry of a ttl that a fork has inherited is no change of that fork's."""
-        endings = [self.model.ended_by_inherited_ttl(agent, key) for agent in agents]
+        endings = self._endings(*agents, key)
         self.counts["merged key that expired in the fork"] += endings[0] == {True}
         theirs, ours = [
             {has_ended or value == base for has_ended in ending}

@@ -25,6 +25,10 @@ def identity(version):
     return (*version.name[1:], version.commit_ts, version.version)
 
 
+def is_deletion(version):
+    return not (version.kind or version.erased)
+
+
 class SdkModel(Model):
     """One namespace. Time passes in days: values expire and history is trimmed between days."""
 
@@ -32,6 +36,7 @@ class SdkModel(Model):
         super().__init__()
         self.with_ttl = set()  # (agent, key, commit_ts) of the writes that had a ttl
         self.expiries = set()  # (agent, key, commit_ts) of the deletes that a ttl made
+        self.undone = {}  # the commit_ts of a rollback or a revert -> the point that it restored
         self.increments = set()  # the identities of the versions that increments made
         self.written = {}  # identity -> the value, even if it was erased since
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
@@ -204,20 +209,51 @@ class SdkModel(Model):
         ]
         return any(written.commit_ts < end <= self.aged_through for end in ends)
 
-    def ended_by_inherited_ttl(self, agent, key):
-        """The possible answers to whether a fork lost a key only by the ttl that it inherited."""
-        generation = self.generation(agent)
-        versions = [version for version in generation.versions if version.name[2] == key]
-        own = [version for version in versions if version.commit_ts >= generation.first_commit_ts]
-        inherited = versions[: len(versions) - len(own)]
-        if not (inherited and own and (agent, key, own[-1].commit_ts) in self.expiries):
+    def base_ran_out(self, agent, key, base):
+        """The possible answers to whether an agent lacks a key only because the base's ttl ended.
+
+        `base` is an agent and a point. A count on its value is that value too.
+        """
+        value = self.state(base[0], key, base[1]).get(key)
+        if value is None or not self.version_with_ttl(base[0], key, base[1]):
             return {False}
-        if (inherited[-1].name[1], key, inherited[-1].commit_ts) not in self.with_ttl:
+        if key in self.state(agent, key):
             return {False}
-        writes = [v for v in own[:-1] if not v.is_attach and identity(v) not in self.increments]
-        if any(identity(version) not in self.trimmable for version in writes):
-            return {False}
-        return {True, False} if writes else {True}
+        answers, at = set(), self.commit_ts
+        # A deletion that undoes something stands for whatever the key was at the restored point.
+        while (versions := self._versions_at(agent, key, at)) and is_deletion(versions[-1]):
+            deletion = versions[-1]
+            if at < self.commit_ts and self._may_be_unknown(deletion):
+                answers |= {True, False}
+            if (deletion.name[1], key, deletion.commit_ts) in self.expiries:
+                versions.pop()
+                break
+            if deletion.commit_ts not in self.undone:
+                return answers | {False}
+            at = self.undone[deletion.commit_ts]
+        else:
+            if at == self.commit_ts:
+                return {False}  # It was erased.
+        for version in reversed(versions):
+            if self._may_be_unknown(version):
+                answers |= {True, False}
+            if value_of(version) == value:
+                return answers | {True}
+            if not (version.is_attach or identity(version) in self.increments):
+                break
+        return answers | {False}
+
+    def _versions_at(self, agent, key, at):
+        versions = self.generation(agent, at).versions
+        return [v for v in versions if v.name[2] == key and v.commit_ts <= at]
+
+    def _may_be_unknown(self, version):
+        return identity(version) in self.trimmable
+
+    def has_inherited(self, agent, key, base):
+        """Whether an agent is a fork that began after the base's version of a key was written."""
+        generation, record = self.generation(agent), self.record(base[0], key, base[1])
+        return bool(generation.fork and record) and record.commit_ts < generation.first_commit_ts
 
     def restorable(self, agent, prefix, at):
         """The state at a point, without the values that have expired since."""

@@ -31,7 +31,7 @@ from statehouse._client.wire import requests
 from statehouse._shared.replicated import markers
 from statehouse._values.embedding import Attached
 from statehouse.limits import GET_MANY_KEYS_MAX
-from statehouse.models.diff import ABSENT, Diff, KeyChange, same, value_or_absent
+from statehouse.models.diff import ABSENT, Diff, same, value_or_absent
 from statehouse.models.history import ForkPoint, Lineage
 from statehouse.models.leases import HeldLease
 from statehouse.models.merge import Merge, MergedKey
@@ -273,7 +273,6 @@ class _MergeState:
         """Return the values of each key in the ranges that the source changed."""
         theirs, retimed = await history.diff_with_ttls(self._session, self._compare(base, source))
         ours = await history.diff(self._session, self._compare(base, target))
-        retimed = await self._with_same_ttl(retimed, base, target)
         theirs = replace(theirs, keys=(*theirs.keys, *retimed))
         new_records = (change.after for change in theirs.keys)
         self._source_attachments |= {
@@ -281,6 +280,7 @@ class _MergeState:
         }
         changed = changed_keys(theirs, ours)
         changes = [change for change in changed if any(keys.covers(change.key) for keys in ranges)]
+        changes = await self._without_retimed_by_target(changes, base, target)
         # These keys are either new, or missing in the base and the target because they were erased.
         added_keys = [
             change.key
@@ -290,12 +290,12 @@ class _MergeState:
         erased_keys = await self._erased_keys(base, added_keys)
         return [change._replace(is_erased=change.key in erased_keys) for change in changes]
 
-    async def _with_same_ttl(
-        self, changes: list[KeyChange], base: State, target: State
-    ) -> list[KeyChange]:
-        """Return the changes of those keys whose TTL the target has not changed."""
+    async def _without_retimed_by_target(
+        self, changes: list[KeyValues], base: State, target: State
+    ) -> list[KeyValues]:
+        """Drop the changes of only an attachment or a TTL where the target has changed the TTL."""
         session, namespace = self._session, self._request.namespace
-        keys = [change.key for change in changes]
+        keys = [change.key for change in changes if change.is_reattached]
         in_base = (await reads.lifetimes(session, namespace, *base, keys)).ttls
         in_target = (await reads.lifetimes(session, namespace, *target, keys)).ttls
         return [item for item in changes if in_base.get(item.key) == in_target.get(item.key)]
@@ -310,7 +310,7 @@ class _MergeState:
             self._session, self._request.namespace, *source, keys
         )
         if expired:
-            # The node omits what an inherited TTL has ended, which may have happened only now.
+            # The node omits a value of the base that has run out, which may have happened only now.
             changes = await read_changes()
         return [
             change._replace(source=ABSENT, is_reattached=False) if change.key in expired else change

@@ -14,6 +14,7 @@ from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._client.session.session import Session
 from statehouse._client.wire import attributes as wire_attributes
 from statehouse._client.wire import requests
+from statehouse._shared.replicated import markers
 from statehouse._values.embedding import Attached
 from statehouse.limits import METADATA_CAUSES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.attributes import Attributes
@@ -257,6 +258,8 @@ async def _write_back(
             tx.put(agent_id, record.key, value, ttl=ttls.get(record.key))
         else:
             tx.delete(agent_id, record.key)
+            if record.version:
+                tx._inputs().note_point(markers.RESTORED_AT, at)
     for declaration in declarations:
         tx.own(agent_id, declaration)
 

@@ -4,8 +4,11 @@ from collections.abc import Generator, Iterable, Iterator
 from functools import cached_property
 from typing import NamedTuple
 
+from statehouse._shared.replicated import markers
+
 from statehouse_server.core.feature_levels import FORK_EXPIRY_LEVEL
-from statehouse_server.core.model import Action, ActionRow, Record
+from statehouse_server.core.large_values import is_same_value
+from statehouse_server.core.model import Action, ActionRow, Kind, Record
 from statehouse_server.core.pages import PageRow
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.query_results import DiffRow, ForkRow, VersionRow
@@ -13,7 +16,6 @@ from statehouse_server.rpc.backend import StateView
 
 _CACHED_MAX = 65_536
 """How many commits and actions a scan keeps in memory."""
-_EXPIRY = (Action.EXPIRE,)
 _KEEPING_EXPIRY = (Action.ATTACH, Action.ADD)
 
 
@@ -55,36 +57,63 @@ class Lifetimes:
         writer = self._writer_of_ttl(record) if self._actions(record.commit_ts) else None
         return 0 if writer is None else self._action(writer, record).ttl_us
 
-    def without_inherited_expiries(
-        self, rows: Iterable[DiffRow | Pause], now_us: int
+    def without_expired_bases(
+        self, base: "Lifetimes", rows: Iterable[DiffRow | Pause], now_us: int, *, is_source: bool
     ) -> Iterator[DiffRow | Pause]:
-        """Omits the keys whose value, on the side of this agent, was ended by an inherited TTL."""
-        inherits_ttls = bool(self._forks) and self._forks[0][1]
-        for row in rows:
-            if row is None or not inherits_ttls:
-                yield row
-            else:
-                is_omitted = yield from self._ends_by_inheritance(row, now_us)
-                yield None if is_omitted else row
+        """Omits the keys that differ from a merge base only because its value has run out here.
 
-    def _ends_by_inheritance(
-        self, difference: DiffRow, now_us: int
+        The source's timer says nothing about the target's. The target's own expiry is a change,
+        unless it is a fork and merely inherited the value.
+        """
+        for row in rows:
+            if row is None or row.a is None or not (is_source or self._has_inherited(row.a)):
+                yield row
+                continue
+            ttl_us, _ = yield from base._written_ttl(row.a)
+            has_run_out = ttl_us and (yield from self._has_run_out(row.a, row.b, now_us))
+            yield None if has_run_out else row
+
+    def _has_inherited(self, record: Record) -> bool:
+        return bool(self._forks) and record.commit_ts < self._forks[0][0].forked_at
+
+    def _has_run_out(
+        self, base: Record, current: Record | None, now_us: int
     ) -> Generator[Pause, None, bool]:
-        """Whether a key has expired by now, and the fork did nothing that starts another TTL."""
-        forked_at, names = self._forks[0][0].forked_at, (self._namespace, self._agent_id)
-        if difference.b is not None and not (yield from self.of(difference.b, now_us)).has_expired:
+        """Whether a key has expired by now, and its last value was the base's or a count on it."""
+        if current is not None and not (yield from self.of(current, now_us)).has_expired:
             return False
-        expected = _EXPIRY if difference.b is None else _KEEPING_EXPIRY
-        for row in self._view.versions(*names, difference.key, 1, self._at, True):
-            if row is not None and row.record.commit_ts < forked_at:
-                return expected is _KEEPING_EXPIRY and self.own_ttl_us(row.record) > 0
-            # A trimmed version may have kept the expiry. If in doubt, the parent keeps its value.
+        at = self._at if current is not None else (yield from self._before_expiry(base.key))
+        for row in self._versions_before(base.key, at):
+            # A trimmed version may have kept the value. If in doubt, the parent keeps its own.
             if row is not None and not row.record.trimmed:
-                if self._action(self._agent_id, row.record).action not in expected:
+                if is_same_value(row.record.kind, row.record.value, base.kind, base.value):
+                    return True
+                if self._action(row.agent_id, row.record).action not in _KEEPING_EXPIRY:
                     return False
-                expected = _KEEPING_EXPIRY
             yield
         return False
+
+    def _before_expiry(self, key: str) -> Generator[Pause, None, int]:
+        """The point with the value whose expiry explains why a key is missing; otherwise 0.
+
+        A rollback or a revert deletes a key whose value at the restored point has expired.
+        """
+        at, restored_at = self._at, 0
+        while True:
+            last = next(filter(None, self._versions_before(key, at)), None)
+            if last is None or last.record.trimmed or last.record.kind != Kind.TOMBSTONE:
+                return restored_at
+            if self._action(last.agent_id, last.record).action == Action.EXPIRE:
+                return last.record.commit_ts - 1
+            points = markers.points_in(dict(last.metadata.extra), markers.RESTORED_AT)
+            if not points or points[0] >= last.record.commit_ts:
+                return 0
+            at = restored_at = points[0]
+            yield
+
+    def _versions_before(self, key: str, at: int | None) -> Iterator[VersionRow | Pause]:
+        """The versions of a key up to a point, the newest first."""
+        return self._view.versions(self._namespace, self._agent_id, key, 1, at, True)
 
     def _writer_of_ttl(self, record: Record | PageRow) -> str | None:
         """The agent that wrote a version, unless a fork on the way did not inherit its TTL."""

@@ -1,4 +1,4 @@
-"""History that retention has trimmed makes no live value count as expired."""
+"""Which expiries a merge carries to the parent, and which values count as expired."""
 
 import time
 from contextlib import asynccontextmanager
@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._client.calls import reads
+from statehouse.errors import MergeConflictError
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import run, serving
@@ -104,6 +105,107 @@ def test_a_merge_still_deletes_what_the_fork_itself_has_ended(tmp_path, ending):
             assert await client.get("main", "k") == 1
             await client.merge("draft", "main")
             assert await client.get("main", "k") is None
+
+    run(scenario)
+
+
+class Story:
+    """Steps in the fork `draft`, on the key `k`. Its inherited TTL has 0.4 hours left."""
+
+    def __init__(self, client, pass_time):
+        self.client, self.pass_time = client, pass_time
+
+    async def tell(self, steps):
+        for step in steps.split():
+            await getattr(self, step)()
+
+    async def mark(self):
+        self.marked_at = (await self.client.head()).commit_ts
+
+    async def same(self):
+        await self.client.put("draft", "k", 1, ttl=HOUR / 2)
+
+    async def other(self):
+        self.last = await self.client.put("draft", "k", 2, ttl=HOUR)
+
+    async def permanent(self):
+        self.last = await self.client.put("draft", "k", 1)
+
+    async def delete(self):
+        self.last = await self.client.delete("draft", "k")
+
+    async def increment(self):
+        await self.client.increment("draft", "k")
+
+    async def attach(self):
+        await attach(self.client)
+
+    async def rollback(self):
+        await self.client.rollback("draft", self.marked_at)
+
+    async def revert(self):
+        await self.client.revert("draft", self.last)
+
+    async def merge(self):
+        await self.client.merge("draft", "main", strategy="source")
+
+    async def keep(self):
+        """The parent makes its value permanent."""
+        await self.client.put("main", "k", await self.client.get("main", "k"))
+
+    async def wait(self):
+        await self.pass_time(1.1)
+
+
+STORIES = {
+    "other merge keep wait": 2,
+    "other merge keep increment wait": 2,
+    "increment merge keep wait": 2,
+    "attach merge keep wait": 1,
+    "keep attach merge wait": 1,
+    "keep same wait": 1,
+    "keep mark delete rollback wait": 1,
+    "keep mark other rollback wait": 1,
+    "keep other revert wait": 1,
+    "keep delete revert wait": 1,
+    "keep mark permanent wait rollback": 1,
+    "keep permanent wait revert": 1,
+    "keep wait other revert": 1,
+    "keep wait other revert other revert": 1,
+    "other merge keep mark permanent wait rollback": 2,
+    "other merge keep delete": None,
+    "other merge keep same wait": None,
+    "keep delete other revert": None,
+    "keep other mark permanent wait rollback": None,
+    "keep wait other delete": None,
+    "permanent merge keep same wait": None,
+}
+
+
+@pytest.mark.parametrize(("steps", "expected"), STORIES.items())
+def test_a_key_is_unchanged_if_the_value_of_the_merge_base_has_run_out(tmp_path, steps, expected):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            await Story(client, pass_time).tell(steps)
+            assert await client.get("draft", "k") is None
+            await client.put("draft", "note", "unrelated")
+            await client.merge("draft", "main")
+            assert await client.get("main", "k") == expected
+
+    run(scenario)
+
+
+def test_a_parents_own_expiry_is_a_change_unlike_that_of_its_inherited_copy(tmp_path):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            for parent in ("main", "draft"):
+                await client.fork(parent, f"{parent}-child")
+                await client.put(f"{parent}-child", "k", 2)
+            await pass_time(0.6)
+            with pytest.raises(MergeConflictError):
+                await client.merge("main-child", "main")
+            await client.merge("draft-child", "draft")
+            assert await client.get("draft", "k") == 2
 
     run(scenario)
 
