@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import runpy
 from datetime import UTC, date, datetime
 
@@ -16,7 +17,7 @@ from google.adk.sessions.base_session_service import GetSessionConfig, ListSessi
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
 from pydantic import BaseModel
-from statehouse.integrations.google_adk import StatehouseSessionService, records
+from statehouse.integrations.google_adk import StatehouseSessionService, records, sessions
 
 from statehouse import AsyncStatehouse
 
@@ -308,6 +309,38 @@ def test_pages_of_sessions_equal_those_of_sqlite(statehouse, tmp_path, user_id, 
             ours = await pages_of(StatehouseSessionService(client))
         assert ours == await pages_of(SqliteSessionService(str(tmp_path / "sessions.db")))
 
+    asyncio.run(run())
+
+
+def test_a_page_of_sessions_reads_the_state_of_only_that_page(statehouse, monkeypatch):
+    received, read = [], AsyncStatehouse.read
+
+    async def recording_read(self, *queries, **options):
+        results = await read(self, *queries, **options)
+        received.append(repr(results))
+        return results
+
+    async def run():
+        async with AsyncStatehouse() as client:
+            service = StatehouseSessionService(client)
+            for number in range(7):
+                state = {"note": f"<note {number}>"}
+                await service.create_session(
+                    app_name="app", user_id="a", session_id=f"s{number}", state=state
+                )
+            monkeypatch.setattr(AsyncStatehouse, "read", recording_read)
+            token = None
+            for expected in ([6, 5, 4], [3, 2, 1], [0]):
+                received.clear()
+                config = ListSessionsConfig(page_size=3, page_token=token)
+                page = await service.list_sessions_advanced(app_name="app", config=config)
+                notes = [f"<note {number}>" for number in expected]
+                assert [session.state["note"] for session in page.sessions] == notes
+                assert re.findall(r"<note \d>", "".join(received)) == notes
+                token = page.next_page_token
+            assert token is None
+
+    monkeypatch.setattr(sessions, "_LIST_BATCH_SIZE", 2)
     asyncio.run(run())
 
 

@@ -32,6 +32,11 @@ with requires_extra("google-adk"):
 _LIST_BATCH_SIZE: Final = 300
 """Each session uses up to three of the 1,024 queries that one read allows."""
 
+_Name = tuple[str, str]
+"""A user's id, and that of one of their sessions."""
+_Position = tuple[float, str, str]
+"""What ADK's own services order a listing by: a session's update time, and then its name."""
+
 
 class StatehouseSessionService(ClientOwner, BaseSessionService):
     """A session service for `Runner(session_service=...)`.
@@ -171,16 +176,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         Returns:
             The sessions, the most recently updated last.
         """
-        parent = [app_name] if user_id is None else [app_name, user_id]
-        names = [
-            name[1:]
-            for name in (
-                await list_names(self._client, records.ROOT, parent, records.AGENT_PATH_DEPTH)
-            ).values()
-        ]
-        sessions: list[Session] = []
-        for start in range(0, len(names), _LIST_BATCH_SIZE):
-            sessions += await self._read_sessions(app_name, names[start : start + _LIST_BATCH_SIZE])
+        sessions = await self._read_sessions(app_name, await self._names(app_name, user_id))
         return ListSessionsResponse(sessions=sorted(sessions, key=_position))
 
     async def list_sessions_advanced(
@@ -188,7 +184,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     ) -> ListSessionsResponse:
         """List sessions in pages, the most recently updated first. It needs google-adk 2.18.
 
-        Each page reads all the sessions that `list_sessions` would return.
+        Each page reads the update time of every session, and the state of only its own.
 
         Args:
             app_name: The application.
@@ -203,15 +199,41 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
 
         size = paging.resolve_page_size(config)
         after = paging.decode_page_token(config.page_token, user_id=user_id) if size else None
-        listed = await self.list_sessions(app_name=app_name, user_id=user_id)
-        rest = [item for item in reversed(listed.sessions) if not after or _position(item) < after]
-        page, token = rest[:size], None
-        if len(page) < len(rest):
-            token = paging.encode_page_token(*_position(page[-1]), user_scoped=user_id is not None)
-        return ListSessionsResponse(sessions=page, next_page_token=token)
+        names = await self._names(app_name, user_id)
+        next_page_token = None
+        if size:
+            positions = await self._positions(app_name, names)
+            rest = sorted((each for each in positions if not after or each < after), reverse=True)
+            names = [position[1:] for position in rest[:size]]
+            if len(rest) > size:
+                last = rest[size - 1]
+                next_page_token = paging.encode_page_token(*last, user_scoped=user_id is not None)
+        page = sorted(await self._read_sessions(app_name, names), key=_position, reverse=True)
+        return ListSessionsResponse(sessions=page, next_page_token=next_page_token)
 
-    async def _read_sessions(self, app_name: str, names: list[tuple[str, ...]]) -> list[Session]:
-        """Read sessions by (user id, session id), without their events."""
+    async def _names(self, app_name: str, user_id: str | None) -> list[_Name]:
+        parent = [app_name] if user_id is None else [app_name, user_id]
+        listed = await list_names(self._client, records.ROOT, parent, records.AGENT_PATH_DEPTH)
+        return [(user, session) for _, user, session in listed.values()]
+
+    async def _positions(self, app_name: str, names: list[_Name]) -> list[_Position]:
+        """Read where these sessions are in a listing, without their state."""
+        positions: list[_Position] = []
+        for batch in _batches(names):
+            gets = [Get(agent_of(app_name, *name), "session") for name in batch]
+            for name, record in zip(batch, await self._client.read(*gets), strict=True):
+                if record.exists:
+                    positions.append((_update_time(record), *name))
+        return positions
+
+    async def _read_sessions(self, app_name: str, names: list[_Name]) -> list[Session]:
+        """Read those of these sessions that exist, without their events."""
+        sessions: list[Session] = []
+        for batch in _batches(names):
+            sessions += await self._read_batch(app_name, batch)
+        return sessions
+
+    async def _read_batch(self, app_name: str, names: list[_Name]) -> list[Session]:
         users = sorted({user_id for user_id, _ in names})
         shared_agent_ids = [
             agent_of(app_name),
@@ -356,16 +378,24 @@ def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any])
         user_id=user_id,
         id=session_id,
         state=state,
-        last_update_time=session_record.value or session_record.committed_at.timestamp(),
+        last_update_time=_update_time(session_record),
     )
     _set_revision(session, session_record.commit_ts)
     return session
+
+
+def _update_time(session_record: Any) -> float:
+    return float(session_record.value or session_record.committed_at.timestamp())
+
+
+def _batches(names: list[_Name]) -> list[list[_Name]]:
+    starts = range(0, len(names), _LIST_BATCH_SIZE)
+    return [names[start : start + _LIST_BATCH_SIZE] for start in starts]
 
 
 def _set_revision(session: Session, commit_ts: int | None) -> None:
     session._storage_update_marker = str(commit_ts)  # noqa: SLF001  # as ADK's own services do
 
 
-def _position(session: Session) -> tuple[float, str, str]:
-    """Return what ADK's own services order a listing by."""
+def _position(session: Session) -> _Position:
     return session.last_update_time, session.user_id, session.id
