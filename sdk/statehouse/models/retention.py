@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from statehouse._shared.replicated.name_boundary import may_cut, pattern
+from statehouse._shared.replicated.name_boundary import depends_on_python, may_cut, pattern
 from statehouse._values.formatting import counted
 from statehouse.models.state import Model
 
@@ -47,7 +47,8 @@ class RetentionRule(Model):
 def may_trim_longer_names(change: Any) -> bool:
     """Return whether `whole_names` makes a difference to a `RuleChange`, or to its message."""
     trims = bool(change.versions or change.duration_us)
-    return trims and (may_cut(change.agent_prefix) or may_cut(change.key_prefix))
+    prefixes = change.agent_prefix, change.key_prefix
+    return trims and any(may_cut(prefix) or depends_on_python(prefix) for prefix in prefixes)
 
 
 def rule_of(change: Any) -> RetentionRule:

@@ -74,6 +74,22 @@ def test_a_rule_that_keeps_everything_or_names_a_folder_needs_no_decision(client
     assert client.retention.preview(agents="chat-", versions=1).versions == 3
 
 
+@pytest.mark.parametrize("field", ["agents", "keys"])
+def test_a_whole_name_cannot_end_in_a_letter_that_some_pythons_lack(client, field):
+    name = "user-\U00031350"
+    for call in (client.retention.set, client.retention.preview):
+        for choice in (None, False):
+            with pytest.raises(InvalidRequestError, match=r"U\+31350.*End the prefix with '/'"):
+                call(**{field: name}, versions=1, partial_names=choice)
+    assert client.retention.list() == []
+    client.retention.set(**{field: f"{name}/"}, versions=1)
+    client.retention.set(**{field: name})
+    client.retention.set(**{field: name}, versions=1, partial_names=True)
+    # Python 3.11 stored such a rule without being told to, and the program sets it at every start.
+    client.retention.set(**{field: name}, versions=2)
+    assert RetentionRule(**{field: name}, versions=2, partial_names=True) in client.retention.list()
+
+
 def test_the_list_shows_which_rules_match_whole_names(client, cluster, capsys):
     def ctl(arguments):
         return run(

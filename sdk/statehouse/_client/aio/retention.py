@@ -16,6 +16,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.calls import retention
 from statehouse._client.wire.requests import checked_name, checked_number, checked_us
+from statehouse._shared.replicated.name_boundary import depends_on_python
 from statehouse.errors import (
     InvalidRequestError,
 )
@@ -73,7 +74,8 @@ class AsyncRetention(AsyncGroup):
             InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30. Or this
                 rule crosses another, so that one would trim what the other keeps for ever; first
                 set a rule for their overlap. Or a prefix ends within an existing name, and
-                `partial_names` does not say what you mean. No rule was set.
+                `partial_names` does not say what you mean. Or it ends in a letter that is newer
+                than Unicode 14, and `partial_names` is not True. No rule was set.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -82,7 +84,7 @@ class AsyncRetention(AsyncGroup):
             await client.retention.set(agents="scratch/", max_age=timedelta(days=30))
             ```
         """
-        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        rule = await self._rule(_checked_rule(agents, keys, versions, max_age), partial_names)
         if rule.whole_names:
             await self._preview(rule, partial_names, names_only=True)
         return await self._commit(rule, metadata)
@@ -136,7 +138,7 @@ class AsyncRetention(AsyncGroup):
             InvalidRequestError: `set` would refuse `max_age`, or a prefix that ends within a name.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        rule = await self._rule(_checked_rule(agents, keys, versions, max_age), partial_names)
         return await self._preview(rule, partial_names, names_only=False)
 
     async def list(self, **options: Unpack[ReadOptions]) -> list[RetentionRule]:
@@ -154,6 +156,18 @@ class AsyncRetention(AsyncGroup):
         request = self._scope.request(history_pb2.ListRulesRequest, options)
         return await self._session.run(retention.rules, request)
 
+    async def _rule(self, rule: RuleChange, partial_names: bool | None) -> RuleChange:
+        """Decide whether a rule matches whole names."""
+        scope = rule.agent_prefix, rule.key_prefix
+        if partial_names or not may_trim_longer_names(rule):
+            return rule
+        if partial_names is None and any(map(depends_on_python, scope)):
+            # The node would refuse to make such a rule match whole names, so it stays as it is.
+            for stored in await self.list(stale=False):
+                if (stored.agents, stored.keys) == scope and stored.partial_names:
+                    return rule
+        return replace(rule, whole_names=True)
+
     async def _preview(
         self, rule: RuleChange, partial_names: bool | None, *, names_only: bool
     ) -> RetentionPreview:
@@ -170,9 +184,7 @@ class AsyncRetention(AsyncGroup):
         return await self._session.run(retention.change_rule, listing, begin, rule)
 
 
-def _checked_rule(
-    agents: str, keys: str, versions: int, max_age: float | timedelta, partial_names: bool | None
-) -> RuleChange:
+def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
     max_age_us = checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX)
     # A small number was most likely meant as days, and what it trims cannot be brought back.
     if not isinstance(max_age, timedelta) and 0 < max_age < _DAY_S:
@@ -180,10 +192,9 @@ def _checked_rule(
             f"max_age={max_age} would keep only {max_age} seconds of history, so no rule was set;"
             f" pass a timedelta, such as timedelta(days={max_age})"
         )
-    rule = RuleChange(
+    return RuleChange(
         checked_name(agents, "agents", empty=True),
         checked_name(keys, "keys", empty=True),
         checked_number(versions, "versions"),
         max_age_us,
     )
-    return replace(rule, whole_names=may_trim_longer_names(rule) and not partial_names)

@@ -17,6 +17,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._client.blocking.group import Group
 from statehouse._client.calls import retention
 from statehouse._client.wire.requests import checked_name, checked_number, checked_us
+from statehouse._shared.replicated.name_boundary import depends_on_python
 from statehouse.errors import (
     InvalidRequestError,
 )
@@ -74,7 +75,8 @@ class Retention(Group):
             InvalidRequestError: `max_age` is a number above 0 and below a day, such as 30. Or this
                 rule crosses another, so that one would trim what the other keeps for ever; first
                 set a rule for their overlap. Or a prefix ends within an existing name, and
-                `partial_names` does not say what you mean. No rule was set.
+                `partial_names` does not say what you mean. Or it ends in a letter that is newer
+                than Unicode 14, and `partial_names` is not True. No rule was set.
             OutcomeUnknownError: The change may or may not have been committed.
 
         Example:
@@ -83,7 +85,7 @@ class Retention(Group):
             client.retention.set(agents="scratch/", max_age=timedelta(days=30))
             ```
         """
-        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        rule = self._rule(_checked_rule(agents, keys, versions, max_age), partial_names)
         if rule.whole_names:
             self._preview(rule, partial_names, names_only=True)
         return self._commit(rule, metadata)
@@ -137,7 +139,7 @@ class Retention(Group):
             InvalidRequestError: `set` would refuse `max_age`, or a prefix that ends within a name.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        rule = _checked_rule(agents, keys, versions, max_age, partial_names)
+        rule = self._rule(_checked_rule(agents, keys, versions, max_age), partial_names)
         return self._preview(rule, partial_names, names_only=False)
 
     def list(self, **options: Unpack[ReadOptions]) -> list[RetentionRule]:
@@ -155,6 +157,18 @@ class Retention(Group):
         request = self._scope.request(history_pb2.ListRulesRequest, options)
         return self._session.run(retention.rules, request)
 
+    def _rule(self, rule: RuleChange, partial_names: bool | None) -> RuleChange:
+        """Decide whether a rule matches whole names."""
+        scope = rule.agent_prefix, rule.key_prefix
+        if partial_names or not may_trim_longer_names(rule):
+            return rule
+        if partial_names is None and any(map(depends_on_python, scope)):
+            # The node would refuse to make such a rule match whole names, so it stays as it is.
+            for stored in self.list(stale=False):
+                if (stored.agents, stored.keys) == scope and stored.partial_names:
+                    return rule
+        return replace(rule, whole_names=True)
+
     def _preview(
         self, rule: RuleChange, partial_names: bool | None, *, names_only: bool
     ) -> RetentionPreview:
@@ -171,9 +185,7 @@ class Retention(Group):
         return self._session.run(retention.change_rule, listing, begin, rule)
 
 
-def _checked_rule(
-    agents: str, keys: str, versions: int, max_age: float | timedelta, partial_names: bool | None
-) -> RuleChange:
+def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
     max_age_us = checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX)
     # A small number was most likely meant as days, and what it trims cannot be brought back.
     if not isinstance(max_age, timedelta) and 0 < max_age < _DAY_S:
@@ -181,10 +193,9 @@ def _checked_rule(
             f"max_age={max_age} would keep only {max_age} seconds of history, so no rule was set;"
             f" pass a timedelta, such as timedelta(days={max_age})"
         )
-    rule = RuleChange(
+    return RuleChange(
         checked_name(agents, "agents", empty=True),
         checked_name(keys, "keys", empty=True),
         checked_number(versions, "versions"),
         max_age_us,
     )
-    return replace(rule, whole_names=may_trim_longer_names(rule) and not partial_names)

@@ -1,9 +1,9 @@
-"""Dry-runs a new retention rule."""
+"""Checks and dry-runs a new retention rule."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from statehouse._shared.replicated.name_boundary import cuts, may_cut
+from statehouse._shared.replicated.name_boundary import cuts, depends_on_python, may_cut
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.commits import Commits
@@ -12,6 +12,7 @@ from statehouse_server.core.apply.retention.policy import RetentionPolicy
 from statehouse_server.core.apply.retention.trimming import Trimmed, Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.codec import Head
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.keys import Table, agent_of, escaped, last_name, namespace_key
 from statehouse_server.core.pauses import Pause
 from statehouse_server.core.system_records import Rule, is_system_record
@@ -35,6 +36,22 @@ class Retention:
         """Returns the rules of a namespace, in the order of their names."""
         return RetentionPolicy(self._rows, Commits(self._rows), 0).rules(namespace)
 
+    def _begins_whole_names(self, namespace: str, rule: Rule) -> bool:
+        """Whether a rule matches whole names, and does not replace one that does so too."""
+        stored = [other for other in self._rules(namespace) if _scope(other) == _scope(rule)]
+        return rule.whole_names and not any(other.whole_names for other in stored)
+
+    def require_same_on_all_nodes(self, namespace: str, rule: Rule) -> None:
+        """Refuses a new rule that nodes with different versions of Python may apply differently."""
+        prefix = next(filter(depends_on_python, _scope(rule)), None)
+        if prefix and not rule.deleted and self._begins_whole_names(namespace, rule):
+            raise invalid_argument(
+                f"the prefix {prefix!r} ends in U+{ord(prefix[-1]):04X}, which not every version "
+                "of Python knows, so nodes could disagree about where the name ends; no rule was "
+                "set. End the prefix with '/' or ':', or pass partial_names=True (--partial-names) "
+                "to trim longer names too"
+            )
+
     def find_cut_name(
         self, namespace: str, rule: Rule, may_read: Callable[[str], bool]
     ) -> Iterator[str | Pause]:
@@ -43,8 +60,7 @@ class Retention:
         Such a name leaves it unclear what the rule is meant for. That is settled if the rule only
         changes the limits of one that matches whole names.
         """
-        stored = [other for other in self._rules(namespace) if _scope(other) == _scope(rule)]
-        if not rule.whole_names or any(other.whole_names for other in stored):
+        if not self._begins_whole_names(namespace, rule):
             return
         scope = namespace_key(namespace)
         agents = start = scope + escaped(rule.agent_prefix)

@@ -7,7 +7,9 @@ from statehouse_proto.services import HISTORY_SERVICE, methods
 from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import WHOLE_NAMES_LEVEL
 from statehouse_server.rpc.backpressure import streaming
+from statehouse_server.storage.mvcc import retention
 
+from statehouse import AsyncStatehouse
 from tests.helpers.served_node import CallError, cursor, fork, label, rule, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -607,5 +609,25 @@ def test_a_rule_for_whole_names_waits_for_its_feature_level(tmp_path):
             await node.commit(rule("zone-7", **limit))
             (stored,) = (await query(node, "ListRules", namespace="ns")).rules
             assert stored.whole_names
+
+    run(scenario)
+
+
+def test_only_a_stored_rule_may_end_a_whole_name_in_a_recent_letter(tmp_path, monkeypatch):
+    name = "zone-\U00031350"
+
+    async def scenario():
+        async with serving(tmp_path) as node, AsyncStatehouse(node.address, namespace="ns") as sdk:
+            with monkeypatch.context() as earlier_release:
+                earlier_release.setattr(retention, "depends_on_python", lambda _: False)
+                await node.commit(rule(name, versions=1, whole_names=True))
+            await sdk.retention.set(agents=name, versions=2)
+            (stored,) = (await query(node, "ListRules", namespace="ns")).rules
+            assert (stored.versions, stored.whole_names) == (2, True)
+
+            await sdk.retention.delete(agents=name)
+            with pytest.raises(CallError, match="not every version of Python"):
+                await node.commit(rule(name, versions=1, whole_names=True))
+            assert await sdk.retention.list() == []
 
     run(scenario)
