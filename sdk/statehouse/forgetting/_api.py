@@ -13,7 +13,7 @@ from statehouse.conversations._decoding.tagging import as_label
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.forgetting._access.request import AccessRequest, about_a_copy
-from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.request import Request
 from statehouse.forgetting._results import (
     ExportIncompleteError,
     ExportReport,

@@ -45,7 +45,8 @@ from statehouse.errors import (
     StatehouseError,
 )
 from statehouse.forgetting import _own_keys
-from statehouse.forgetting._customer.model import Item, ProgressCallback
+from statehouse.forgetting._customer.items import Item
+from statehouse.forgetting._customer.report import ProgressCallback
 from statehouse.forgetting._customer.threads import ThreadSelector
 from statehouse.forgetting._deleted_threads import Deletion, list_deletions
 from statehouse.forgetting._failures import failure_of_item, interruption

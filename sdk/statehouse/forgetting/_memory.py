@@ -9,12 +9,8 @@ from statehouse._toolkit.erasing import examine_erasure
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer import requests
 from statehouse.forgetting._customer.erasing import erase_versions
-from statehouse.forgetting._customer.model import (
-    RUNNING_TURNS,
-    Address,
-    ProgressCallback,
-    RecordedRequests,
-)
+from statehouse.forgetting._customer.items import Address
+from statehouse.forgetting._customer.report import RUNNING_TURNS, ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import interruption
 from statehouse.models.retention import ErasureStatus
 

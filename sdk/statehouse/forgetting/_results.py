@@ -1,7 +1,7 @@
 """What the public `forget` and `export_customer` return and raise.
 
 These types are public, so they have only what a program acts on. Unlike the working report in
-`_customer/model.py`, they do not hold the request, whose checked texts must reach no log.
+`_customer/report.py`, they do not hold the request, whose checked texts must reach no log.
 """
 
 from collections.abc import Iterable
@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from statehouse.errors import StatehouseError
-from statehouse.forgetting._customer import model
+from statehouse.forgetting._customer import items as found
+from statehouse.forgetting._customer import report as reports
 from statehouse.models.state import Model
 
 
@@ -174,10 +175,10 @@ class ExportIncompleteError(StatehouseError):
         return type(self), (self.report,), vars(self)
 
 
-def public_report(report: model.Report, *, is_dry_run: bool) -> Report:
+def public_report(report: reports.Report, *, is_dry_run: bool) -> Report:
     """Return the part of a working report that programs can rely on."""
 
-    def items(state: model.ItemState) -> tuple[Item, ...]:
+    def items(state: found.ItemState) -> tuple[Item, ...]:
         return public_items(report.having(state))
 
     findings = report.check.findings if report.check else ()
@@ -204,12 +205,12 @@ def public_report(report: model.Report, *, is_dry_run: bool) -> Report:
     )
 
 
-def public_items(items: Iterable[model.Item]) -> tuple[Item, ...]:
+def public_items(items: Iterable[found.Item]) -> tuple[Item, ...]:
     """Return the part of some items that programs can rely on."""
     return tuple(map(_public_item, items))
 
 
-def _public_item(item: model.Item) -> Item:
+def _public_item(item: found.Item) -> Item:
     return Item(
         name=item.name,
         kind=item.kind,

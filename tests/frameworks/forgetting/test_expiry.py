@@ -21,7 +21,7 @@ from statehouse.conversations import find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import _expiry
 from statehouse.forgetting._customer import procedure
-from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.request import Request
 from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations._base.importing import erasures
 from statehouse.integrations._base.migration import Migration, RefusedError

@@ -30,8 +30,8 @@ from statehouse.conversations import find_threads
 from statehouse.conversations._decoding.tagging import Labels, attribute_value, grouped
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.model import CALLING_THREAD
-from statehouse.forgetting._customer.model import Request
 from statehouse.forgetting._customer.procedure import forget, preview
+from statehouse.forgetting._customer.request import Request
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore

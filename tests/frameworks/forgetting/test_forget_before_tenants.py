@@ -11,7 +11,7 @@ from statehouse.cli.main import cli
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import ForgetIncompleteError, _expiry, forget
 from statehouse.forgetting._customer import procedure
-from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.request import Request
 from statehouse.integrations._base.memory_files import MEMORY_FILES
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore

@@ -14,12 +14,9 @@ from statehouse.cli.common.thread_filter import thread_filter_options
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._access.request import AccessRequest, about_a_copy
-from statehouse.forgetting._customer.model import (
-    Request,
-    describe_threads_left,
-    first_names,
-    parse_acceptances,
-)
+from statehouse.forgetting._customer.items import first_names
+from statehouse.forgetting._customer.report import describe_threads_left
+from statehouse.forgetting._customer.request import Request, parse_acceptances
 from statehouse.forgetting._results import ExportReport, Item
 
 

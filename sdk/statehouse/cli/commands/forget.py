@@ -15,15 +15,9 @@ from statehouse.cli.common.settings import ACTOR, Settings, command, wait_option
 from statehouse.cli.common.thread_filter import thread_filter_options
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError, StatehouseError
-from statehouse.forgetting._customer.model import (
-    LIMITS,
-    Gap,
-    Item,
-    ItemState,
-    Report,
-    Request,
-    parse_acceptances,
-)
+from statehouse.forgetting._customer.items import Gap, Item, ItemState
+from statehouse.forgetting._customer.report import LIMITS, Report
+from statehouse.forgetting._customer.request import Request, parse_acceptances
 
 _LEFT: Final[dict[ItemState, str]] = {
     "failed": "not erased",

@@ -17,7 +17,7 @@ from statehouse._toolkit.views import run_blocking
 from statehouse.forgetting._access import selection
 from statehouse.forgetting._access.records import Copy
 from statehouse.forgetting._access.request import UNDECODED, AccessRequest, about_a_copy
-from statehouse.forgetting._customer.model import ProgressCallback, Report
+from statehouse.forgetting._customer.report import ProgressCallback, Report
 from statehouse.forgetting._results import ExportReport, public_items
 
 

@@ -29,7 +29,7 @@ from statehouse.conversations._threads.overview import labels_of
 from statehouse.conversations.model import Message, Placeholder, Step
 from statehouse.errors import TrimmedError
 from statehouse.forgetting._customer import memories
-from statehouse.forgetting._customer.model import Address, Item
+from statehouse.forgetting._customer.items import Address, Item
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.memories import store_layout
 from statehouse.models.events import ReplayEvent

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.request import Request
 
 UNDECODED: Final = "undecoded"
 """The kind of gap for the threads and memories with values that cannot be decoded."""

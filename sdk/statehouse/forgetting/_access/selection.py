@@ -8,9 +8,11 @@ from dataclasses import replace
 from datetime import datetime
 
 from statehouse import AsyncStatehouse
-from statehouse.forgetting._customer.model import Item, ProgressCallback, Report, Request
+from statehouse.forgetting._customer.items import Item
 from statehouse.forgetting._customer.near_misses import reject_near_misses
 from statehouse.forgetting._customer.procedure import add_gaps, reject_unknown_acceptances
+from statehouse.forgetting._customer.report import ProgressCallback, Report
+from statehouse.forgetting._customer.request import Request
 from statehouse.forgetting._customer.resolution import resolve
 
 

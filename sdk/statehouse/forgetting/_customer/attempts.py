@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from statehouse import AsyncStatehouse
-from statehouse.forgetting._customer.model import Address, Item, ItemKind, Request, only_thread_in
+from statehouse.forgetting._customer.items import Address, Item, ItemKind, only_thread_in
+from statehouse.forgetting._customer.request import Request
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange
 

@@ -8,13 +8,9 @@ from statehouse import AsyncStatehouse
 from statehouse.errors import StatehouseError
 from statehouse.forgetting._customer.check import SearchResult
 from statehouse.forgetting._customer.erasing import Attempt
-from statehouse.forgetting._customer.model import (
-    Item,
-    ProgressCallback,
-    Report,
-    Request,
-    requests_of,
-)
+from statehouse.forgetting._customer.items import Item, requests_of
+from statehouse.forgetting._customer.report import ProgressCallback, Report
+from statehouse.forgetting._customer.request import Request
 from statehouse.forgetting._customer.requests import Versions
 from statehouse.forgetting._failures import interruption
 

@@ -16,17 +16,9 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse._values.text_matching import letters_and_digits
-from statehouse.forgetting._customer.model import (
-    Address,
-    Check,
-    Coverage,
-    Finding,
-    Item,
-    ProgressCallback,
-    batched,
-    only_thread_in,
-)
+from statehouse.forgetting._customer.items import Address, Coverage, Item, batched, only_thread_in
 from statehouse.forgetting._customer.notes import WHY_A_NOTE_STAYS
+from statehouse.forgetting._customer.report import Check, Finding, ProgressCallback
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
 from statehouse.memories.store_layout import is_memory
 from statehouse.models.attributes import ATTRIBUTES_KEY

@@ -34,7 +34,8 @@ from statehouse.errors import (
 )
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
-from statehouse.forgetting._customer.model import Address, Item, ProgressCallback, RecordedRequests
+from statehouse.forgetting._customer.items import Address, Item
+from statehouse.forgetting._customer.report import ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange

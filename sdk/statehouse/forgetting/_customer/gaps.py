@@ -15,16 +15,9 @@ from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import FRAMEWORK, LAYOUT, USER_ATTRIBUTE, Labels
 from statehouse.forgetting._customer import memories
-from statehouse.forgetting._customer.model import (
-    Address,
-    Check,
-    Coverage,
-    Gap,
-    Report,
-    identifying_conditions,
-    listed_agents,
-    user_conditions,
-)
+from statehouse.forgetting._customer.items import Address, Coverage, Gap, listed_agents
+from statehouse.forgetting._customer.report import Check, Report
+from statehouse.forgetting._customer.request import identifying_conditions, user_conditions
 from statehouse.integrations._base.memory_files import MEMORY_FILES_LAYOUT
 from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
 

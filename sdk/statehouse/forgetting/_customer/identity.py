@@ -32,10 +32,9 @@ from statehouse.conversations.users import TENANT_NAMES, User
 from statehouse.errors import InvalidRequestError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
-from statehouse.forgetting._customer.model import (
-    Address,
+from statehouse.forgetting._customer.items import Address, first_names
+from statehouse.forgetting._customer.request import (
     Request,
-    first_names,
     has_uuid,
     identifying_conditions,
     is_serial,

@@ -20,7 +20,7 @@ from statehouse._values.names import fit_name
 from statehouse.conversations._decoding.tagging import Pair, attribute_value
 from statehouse.conversations._threads.generations import replay_generations
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.forgetting._customer.model import Address, Item, batched
+from statehouse.forgetting._customer.items import Address, Item, batched
 from statehouse.integrations.google_adk.layout import (
     ADK_AGENTS,
     adk_app_of,

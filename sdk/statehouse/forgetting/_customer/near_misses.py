@@ -19,7 +19,7 @@ from statehouse.conversations._decoding.tagging import Labels, grouped
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import earlier_erasures
-from statehouse.forgetting._customer.model import Request
+from statehouse.forgetting._customer.request import Request
 from statehouse.forgetting._customer.threads import is_user
 from statehouse.memories import store_layout
 

@@ -30,26 +30,26 @@ from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
 from statehouse.forgetting._customer.identity import Identity, are_several
-from statehouse.forgetting._customer.model import (
+from statehouse.forgetting._customer.items import (
     OWN_KEYS_GROUP,
-    THREADS_GROUP,
-    UNREADABLE,
     Address,
     Coverage,
     Item,
     ItemKind,
-    ProgressCallback,
-    Report,
-    Request,
-    is_uuid,
     listed_agents,
     only_thread_in,
-    other_conditions,
     own_keys_in,
     requests_of,
-    user_conditions,
 )
 from statehouse.forgetting._customer.notes import NoteCounts
+from statehouse.forgetting._customer.report import UNREADABLE, ProgressCallback, Report
+from statehouse.forgetting._customer.request import (
+    THREADS_GROUP,
+    Request,
+    is_uuid,
+    other_conditions,
+    user_conditions,
+)
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations._base.deletion import PENDING
 from statehouse.integrations._base.memory_files import MEMORY_FILES

@@ -72,21 +72,23 @@ from statehouse.errors import (
 from statehouse.forgetting._customer import check, gaps, memories, requests
 from statehouse.forgetting._customer.batch import Batch, Job
 from statehouse.forgetting._customer.erasing import Eraser
-from statehouse.forgetting._customer.model import (
+from statehouse.forgetting._customer.items import (
     OWN_KEYS_GROUP,
     REQUESTS_GROUP,
-    UNREADABLE,
     Address,
     Coverage,
     Item,
-    ProgressCallback,
-    RecordedRequests,
-    Report,
-    Request,
     own_keys_in,
     requests_of,
 )
 from statehouse.forgetting._customer.near_misses import reject_near_misses
+from statehouse.forgetting._customer.report import (
+    UNREADABLE,
+    ProgressCallback,
+    RecordedRequests,
+    Report,
+)
+from statehouse.forgetting._customer.request import Request
 from statehouse.forgetting._customer.resolution import resolve
 from statehouse.models.retention import ErasureStatus
 

@@ -20,7 +20,8 @@ from typing import Any, Final, NamedTuple
 from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.tagging import RECORDED, RECORDED_REQUESTS, recorded_for
 from statehouse.errors import NotFoundError, StatehouseError
-from statehouse.forgetting._customer.model import Address, ProgressCallback, RecordedRequests
+from statehouse.forgetting._customer.items import Address
+from statehouse.forgetting._customer.report import ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
 from statehouse.limits import ATTRIBUTES_MAX

@@ -17,17 +17,15 @@ from statehouse.conversations.users import User
 from statehouse.forgetting._customer.attempts import Erasure
 from statehouse.forgetting._customer.check import Occurrence
 from statehouse.forgetting._customer.identity import Identity, identify
-from statehouse.forgetting._customer.model import (
-    Item,
-    ProgressCallback,
-    Report,
+from statehouse.forgetting._customer.items import Item, listed_agents
+from statehouse.forgetting._customer.plan import Planner
+from statehouse.forgetting._customer.report import ProgressCallback, Report
+from statehouse.forgetting._customer.request import (
     Request,
     identifying_conditions,
-    listed_agents,
     other_conditions,
     user_conditions,
 )
-from statehouse.forgetting._customer.plan import Planner
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 
 _HISTORIES_MAX_OF_COPY: Final = 8

@@ -54,12 +54,9 @@ from statehouse.conversations._decoding.tagging import (
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.users import User
-from statehouse.forgetting._customer.model import (
+from statehouse.forgetting._customer.items import Address, Item, ItemKind, batched
+from statehouse.forgetting._customer.request import (
     SEARCHED_CHARS_MAX,
-    Address,
-    Item,
-    ItemKind,
-    batched,
     identifying_conditions,
     tenant_conditions,
     user_conditions,
