@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import pytest
 from statehouse.conversations._attribution.attribution import CORRECTION
-from statehouse.forgetting._customer.model import RUN_ID_PREFIX
+from statehouse.forgetting._customer.request import RUN_ID_PREFIX
 from statehouse.integrations.chat import Chat
 from statehouse.testing import Server
 

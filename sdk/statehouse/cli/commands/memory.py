@@ -27,7 +27,8 @@ from statehouse.cli.common.settings import (
     version_option,
 )
 from statehouse.errors import OutcomeUnknownError, StatehouseError
-from statehouse.forgetting._customer.model import LIMITS, Address
+from statehouse.forgetting._customer.items import Address
+from statehouse.forgetting._customer.report import LIMITS
 from statehouse.memories import browsing, editing
 from statehouse.memories.store_layout import (
     memory_address,

@@ -13,7 +13,8 @@ from statehouse.console.request_context import RequestContext
 from statehouse.console.streaming import page_with_progress
 from statehouse.forgetting import _agent, _memory
 from statehouse.forgetting._customer.erasing import erase_versions
-from statehouse.forgetting._customer.model import Address, ProgressCallback
+from statehouse.forgetting._customer.items import Address
+from statehouse.forgetting._customer.report import ProgressCallback
 from statehouse.forgetting._customer.requests import has_recorded
 from statehouse.memories.store_layout import is_memory
 

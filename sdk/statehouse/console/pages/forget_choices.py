@@ -11,15 +11,9 @@ from typing import get_args
 from statehouse import InvalidRequestError
 from statehouse.console import forms
 from statehouse.console.forms import Form
-from statehouse.forgetting._customer.model import (
-    OWN_KEYS_GROUP,
-    GapKind,
-    Item,
-    Report,
-    Request,
-    own_keys_in,
-    parse_acceptances,
-)
+from statehouse.forgetting._customer.items import OWN_KEYS_GROUP, GapKind, Item, own_keys_in
+from statehouse.forgetting._customer.report import Report
+from statehouse.forgetting._customer.request import Request, parse_acceptances
 
 
 @dataclass(slots=True)
