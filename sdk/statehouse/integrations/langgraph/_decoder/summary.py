@@ -16,6 +16,7 @@ from statehouse.integrations.langgraph._decoder.steps import has_work
 from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
+    CONTEXT_USERS,
     LARGE_METADATA,
     RESUME,
     GraphKeys,
@@ -54,10 +55,12 @@ async def labels(source: Source) -> Labels:
     return Labels.of(metadata, tags)
 
 
-async def past_labels(client: AsyncStatehouse, agent_id: str) -> list[Labels]:
-    """Return the labels of every checkpoint that the history has, oldest first.
+async def past_labels(
+    client: AsyncStatehouse, agent_id: str
+) -> list[tuple[Labels, dict[str, Any]]]:
+    """Return the labels and `CONTEXT_USERS` of every checkpoint that the history has, oldest first.
 
-    They are empty for a checkpoint whose metadata cannot be read.
+    The labels are empty for a checkpoint whose metadata cannot be read.
     """
     found = []
     for row in await readable_versions(client, agent_id, CHECKPOINTS):
@@ -66,8 +69,9 @@ async def past_labels(client: AsyncStatehouse, agent_id: str) -> list[Labels]:
         metadata = await _labelled_metadata(
             Source(client, agent_id, row.commit_ts), graph.ns, checkpoint
         )
-        found.append((checkpoint_id, Labels.of([metadata], checkpoint.tags)))
-    return [labels for _, labels in sorted(found, key=lambda item: item[0])]
+        of_context = as_dict(as_dict(row.value).get(CONTEXT_USERS))
+        found.append((checkpoint_id, (Labels.of([metadata], checkpoint.tags), of_context)))
+    return [run for _, run in sorted(found, key=lambda item: item[0])]
 
 
 async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]]) -> Labels:

@@ -43,6 +43,7 @@ class RunUsers:
         ignored: Those that do not count at all, here or in the run that started it. A subagent
             inherits the context, and its new thread must not become a clerk's either.
         tenants: The tenants in its `context=`, if they count as its thread's.
+        has_clerk: Whether those came with a clerk, and so may not be the customer's.
         are_stored: Whether a checkpoint is known to have given the thread the run's users.
     """
 
@@ -51,6 +52,7 @@ class RunUsers:
     visitors: Mapping[str, str] = field(default_factory=dict)
     ignored: Mapping[str, str] = field(default_factory=dict)
     tenants: Mapping[str, str] = field(default_factory=dict)
+    has_clerk: bool = False
     are_stored: bool = False
 
 

@@ -118,7 +118,7 @@ async def _past_users(
     history = await client.tooling.attribute_history(agent_id=thread, names=names)
     past: list[Mapping[str, Sequence[str]]] = [agent.values for agent in history]
     # The attributes may lack a user, if the writer did not know that the name identifies one.
-    past += [labels.metadata for labels in await summary.past_labels(client, thread)]
+    past += [labels.metadata for labels, _ in await summary.past_labels(client, thread)]
     copies = []
     for name in names:
         users = {attribute_value(user) for values in past for user in values.get(name, ()) if user}
