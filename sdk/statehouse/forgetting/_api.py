@@ -113,7 +113,7 @@ async def forget(
         ForgetIncompleteError: The report has problems. A dry run never raises this.
         InvalidRequestError: An argument is invalid, or a decision cannot apply. Or an id, a tag or
             a memory's name matches nothing as given, but does without surrounding whitespace,
-            invisible characters or a final `.0`. Or the id is no UUID and is used in several
+            invisible characters or a final `.0`. Or the id is not random, and is used in several
             tenants, of which `metadata` names none. Nothing was erased.
         MixedClustersError: The client's addresses belong to two clusters. Nothing was erased.
         NotFoundError: Only memories were named, and one never existed. Nothing was erased.

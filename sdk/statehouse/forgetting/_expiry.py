@@ -241,7 +241,7 @@ async def _select_deleted(
 async def _doubt_about(selector: ThreadSelector, item: Item) -> SpareReason | None:
     """Return why it is not enough that a thread may match a filter, or None if it is."""
     agent_id = item.address.agent_id
-    if await selector.missing_names(agent_id):
+    if await selector.is_tenant_unknown(agent_id):
         return "missing-metadata"
     if item.state != "selected":
         return "uncertain"

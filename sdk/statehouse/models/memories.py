@@ -22,7 +22,8 @@ class MemoryVersion(Model):
             one label is the id of a known user.
         users: The ids of the users that the writing run named, as attributes have them. They
             outlast the thread, and are empty unless `is_readable`.
-        tenants: The tenants that it named beside them, such as `org_id=acme`.
+        tenants: The tenants that it named beside them, such as `org_id=acme`. One that came
+            with a clerk, or is a working directory, is given as `context.org_id=acme`.
     """
 
     agent_id: str

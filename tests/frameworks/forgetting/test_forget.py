@@ -358,15 +358,16 @@ def test_deleted_threads_are_erased_and_those_of_similar_ids_are_not(client):
 
 
 @pytest.mark.extended
-def test_only_the_user_matches_past_values(ctl, client):
+def test_only_the_user_and_their_tenant_match_past_values(ctl, client):
     for name, plans in (("upgraded", ["free", "pro"]), ("free", ["free"]), ("deleted", ["free"])):
         for plan in plans:
             session = Chat(name, client, metadata={"langfuse_user_id": "u1", "plan": plan})
             session.append({"role": "user", "content": "hello"})
     session.delete()
-    for conditions in (["plan=free"], ["user_id=u1", "plan=free"]):
-        plan = ctl(*conditions, "--dry-run", "-o", "json")
-        assert names(plan, "selected", "shared") == ["chat/deleted", "chat/free"]
+    for conditions, shared in (([], []), (["user_id=u1"], ["chat/upgraded"])):
+        plan = ctl(*conditions, "plan=free", "--dry-run", "-o", "json")
+        assert names(plan, "selected") == ["chat/deleted", "chat/free"]
+        assert names(plan, "shared") == shared
     assert len(ctl("user_id=u1", *JSON)["erased"]) == 3
 
 
@@ -476,13 +477,16 @@ def test_other_filters_match_only_the_latest_run_of_a_graph(client):
         talk(client, thread, {"user_id": "u1", "plan": "free"}, {"plan": "pro"}, {})
     talk(client, "returned", {"user_id": "u1", "plan": "free"}, {"plan": "pro"}, {"plan": "free"})
     StatehouseSaver(client).delete_thread("upgraded and deleted")
-    for conditions in (["plan=free"], ["user_id=u1", "plan=free"]):
-        assert [item.name for item in plan_of(client, *conditions).items] == ["returned"]
-    plan = plan_of(client, "user_id=u1", "plan=pro")
-    assert names(plan, "selected") == ["upgraded", "upgraded and deleted"]
+    assert [item.name for item in plan_of(client, "plan=free").items] == ["returned"]
+    assert [item.name for item in plan_of(client, "plan=pro").items] == [
+        "upgraded",
+        "upgraded and deleted",
+    ]
+    # Beside a user it may be a tenant, and each of these has had two.
+    assert len(names(plan_of(client, "user_id=u1", "plan=pro"), "shared")) == 3
 
     client.erase("upgraded", prefix="langgraph/", timeout=0)
-    assert names(plan_of(client, "user_id=u1", "plan=free"), "proposed") == ["upgraded"]
+    assert names(plan_of(client, "plan=free"), "proposed") == ["upgraded"]
 
 
 @pytest.mark.extended

@@ -69,9 +69,10 @@ def test_the_thread_must_meet_the_rest_of_the_filter(client):
     say(client, "untagged", user_id="7", plan="free")
     for plan in ("free", "pro"):
         say(client, "upgraded", ["web"], user_id="7", plan=plan)
+    say(client, "pro", ["web"], user_id="7", plan="pro")
     say(client, "bob", ["web"], user_id="8", plan="free")
     metadata = ACME_7["metadata"] | {"plan": "free"}
-    assert proposed(client, metadata=metadata, tags=["web"]) == {"free", "deleted"}
+    assert proposed(client, metadata=metadata, tags=["web"]) == {"free", "deleted", "upgraded"}
     assert proposed(client, metadata={"tenant": "acme", "plan": "free"}) == set()
 
 

@@ -152,7 +152,7 @@ def test_a_repeat_still_knows_that_the_erased_threads_had_the_tenant(client):
         ({}, ACME, ("tenant=acme",)),
         (SEVEN, {"tenant": "acme"}, ("tenant=acme",)),
         (ACME, {"tenant": "globex"}, ("tenant=acme",)),
-        (SEVEN, {"user_id": "clerk", "tenant": "support"}, ()),
+        (SEVEN, {"workspace": "/srv/1"}, ("context.workspace=/srv/1",)),
         ({"tenant": "acme"}, None, ()),
     ],
 )

@@ -39,6 +39,8 @@ from tests.helpers.forms import Page
 from tests.helpers.seeds import seeds_of
 
 A_UUID = str(UUID(int=7 << 100))
+A_LONG_ID = "user_2NNEqL2nrIRdJ194ndJqAHwEfxC"
+A_PADDED_ID = "user_" + "7".zfill(27)
 DOORS = ("sdk", "command", "console")
 
 
@@ -95,15 +97,11 @@ def exported(client, file, **arguments):
         return error.report
 
 
-def heading_of(page):
-    return re.search(r'<h1>Forget <span class="muted">([^<]*)', page.html)[1]
-
-
 # -- Random worlds ---------------------------------------------------------------------------------
 
 
 class Person(NamedTuple):
-    """A user. One with a UUID is the same person in every tenant, and has none here."""
+    """A user. One with a random id is the same person in every tenant, and has none here."""
 
     user_id: str
     tenant: str
@@ -119,15 +117,20 @@ class World:
         self.users_in, self.tenants_in, self.uses_context = defaultdict(set), defaultdict(set), {}
         self.saver, self.store = StatehouseSaver(client), StatehouseStore(client)
 
-        namesake_id = self.random.choice(["7", "7", "u217"])
+        self.tenant_name = "team_id" if seed % 4 == 1 else "tenant"
+        """Statehouse knows the second, and the first only if a request names it."""
+        namesake_id = self.random.choice(["7", "7", "u217", A_PADDED_ID])
         self.people = [Person(namesake_id, "acme"), Person(namesake_id, "globex")]
-        self.people += [Person("8", "acme"), Person(A_UUID, "")]
+        self.people += [Person("8", "acme"), Person(A_UUID, ""), Person(A_LONG_ID, "")]
         self.staff = Person(self.random.choice(["9", str(UUID(int=9 << 100))]), "acme")
         for person in self.people:
             self.start_thread(person)
         events = [self.start_thread, self.chat, self.join, self.copy, self.order, self.staff_note]
+        events += [self.clerk_opens, self.expire]
         for event in [*events, *self.random.choices(events, k=3), self.clerk]:
             event(self.random.choice(self.people))
+        for person in self.people[:2]:
+            self.random.choice([self.clerk_opens, self.expire])(person)
 
     def marker(self, owner, place):
         marker = f"marker{len(self.owners)}z"
@@ -135,13 +138,13 @@ class World:
         self.places[marker].add(place)
         return marker
 
-    def metadata(self, person, thread):
-        tenant = person.tenant or self.random.choice(["acme", "globex"])
+    def metadata(self, person, thread, tenant=""):
+        tenant = tenant or person.tenant or self.random.choice(["acme", "globex"])
         self.users_in[thread].add(person.user_id)
         self.tenants_in[thread].add(tenant)
         for user_id in self.users_in[thread]:
             self.tenants_of[user_id] |= self.tenants_in[thread]
-        return {"user_id": person.user_id, "tenant": tenant}
+        return {"user_id": person.user_id, self.tenant_name: tenant}
 
     def invoke(self, thread, text, metadata, context, node=lambda _: None):
         graph = StateGraph(MessagesState).add_node("bot", node).add_edge(START, "bot")
@@ -149,22 +152,46 @@ class World:
         app = graph.compile(self.saver, store=self.store)
         app.invoke({"messages": [text]}, config, context=context, durability="exit")
 
-    def turn(self, person, thread, folder=None, about=None):
-        named = self.metadata(person, thread)
-        own_folders = [("mem", named["tenant"], person.user_id), ("notes", person.user_id)]
+    def remembering(self, person, folder=None):
+        """Return a node that stores a marker about a person, by default in a folder of theirs."""
+        tenant = person.tenant or self.random.choice(["acme", "globex"])
+        own_folders = [("mem", tenant, person.user_id), ("notes", person.user_id)]
         folder, key = folder or self.random.choice(own_folders), f"k{len(self.owners)}"
-        value = {"text": self.marker(about or person, "/".join([*folder, key]))}
-        metadata, context = ({}, named) if self.uses_context[thread] else (named, None)
+        value = {"text": self.marker(person, "/".join([*folder, key]))}
 
         def node(state, store):
             store.put(folder, key, value)
 
+        return node
+
+    def turn(self, person, thread, folder=None, about=None):
+        named, node = self.metadata(person, thread), self.remembering(about or person, folder)
+        metadata, context = ({}, named) if self.uses_context[thread] else (named, None)
         self.invoke(thread, self.marker(person, thread), metadata, context, node)
 
     def new_thread(self):
         thread = f"t{len(self.uses_context)}"
-        self.uses_context[thread] = self.random.random() < 0.5
+        self.uses_context[thread] = self.tenant_name == "tenant" and self.random.random() < 0.5
         return thread
+
+    def clerk_opens(self, person):
+        """The config names the customer, and the context a clerk of theirs or of the operator."""
+        thread, tenant = self.new_thread(), self.random.choice([person.tenant, "support"])
+        self.uses_context[thread] = False
+        context = {"user_id": "clerk", "tenant": tenant or "support"}
+        if self.tenant_name == "tenant":
+            metadata = {"user_id": self.metadata(person, thread, context["tenant"])["user_id"]}
+        else:
+            metadata = self.metadata(person, thread)
+            context["tenant"] = "support"
+        node = self.remembering(person)
+        self.invoke(thread, self.marker(person, thread), metadata, context, node)
+
+    def expire(self, person):
+        """A memory outlasts the thread that wrote it."""
+        thread = f"gone{len(self.owners)}"
+        self.invoke(thread, "Hi", self.metadata(person, thread), None, self.remembering(person))
+        self.client.erase(thread, everything=True, remove=True, timeout=0)
 
     def start_thread(self, person):
         self.turn(person, self.new_thread())
@@ -242,10 +269,10 @@ def test_a_copy_and_an_erasure_agree_and_spare_bystanders(client, ctl, visit, fi
 
     metadata = {"user_id": person.user_id}
     is_ambiguous = bool(person.tenant) and len(world.tenants_of[person.user_id]) > 1
-    if is_ambiguous:
-        assert_refused_everywhere(client, ctl, visit, file, person.user_id)
+    if is_ambiguous and world.tenant_name == "tenant":
+        assert_refused_everywhere(client, ctl, visit, file, world, person.user_id)
     if is_ambiguous or (person.tenant and world.random.random() < 0.5):
-        metadata["tenant"] = person.tenant
+        metadata[world.tenant_name] = person.tenant
     assert world.stored_markers() == planted
     folders = world.random.choice([[], [f"notes/{person.user_id}"]])
     request = {"metadata": metadata, "memories": folders}
@@ -285,8 +312,9 @@ def test_a_copy_and_an_erasure_agree_and_spare_bystanders(client, ctl, visit, fi
     assert hers <= copied | world.markers_at(export.proposed, export.shared, counted)
 
 
-def assert_refused_everywhere(client, ctl, visit, file, user_id):
-    tenants, metadata = "tenant=acme, tenant=globex", {"user_id": user_id}
+def assert_refused_everywhere(client, ctl, visit, file, world, user_id):
+    tenants = ", ".join(f"tenant={tenant}" for tenant in sorted(world.tenants_of[user_id]))
+    metadata = {"user_id": user_id}
     with pytest.raises(InvalidRequestError, match=f"{tenants}.*nothing was erased"):
         forget(client, metadata=metadata, reason="request")
     with pytest.raises(InvalidRequestError, match=f"{tenants}.*nothing was written"):
@@ -313,6 +341,7 @@ PADDING = {f"a{number}": "x" for number in range(40)}
         ({"tenant": "a", "plan": "pro"}, {"tenant": "b"}, {"plan": "pro"}, True),
         ({"org": "a", "workspace": "w"}, {"org": "b", "workspace": "w"}, {"workspace": "w"}, True),
         ({"org": "a", "workspace": "v"}, {"org": "a", "workspace": "w"}, {"org": "a"}, False),
+        ({"workspace": "/a"}, {"workspace": "/b"}, {}, True),
         ({"tenant": "a"}, {"tenant_id": "a"}, {}, False),
         ({"tenant": "a"}, {}, {}, False),
     ],
@@ -346,32 +375,6 @@ def test_the_console_shows_the_tenant_and_has_a_field_for_it(client, visit):
 
 
 # -- Folders ---------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("folder", "heading"),
-    [
-        ("mem/acme/7", "tenant=acme, user_id=7"),
-        ("mem/acme/7/orders/17", "tenant=acme, user_id=7"),
-        ("mem/initech/7", "mem/initech/7"),
-        ("catalog/17", "catalog/17"),
-        ("notes/17", "user_id=17"),
-        ("imported/u217", "user_id=u217"),
-    ],
-)
-def test_a_folder_leads_to_a_user_only_on_evidence(client, visit, folder, heading):
-    for tenant in ("acme", "globex"):
-        labels = ("mem", tenant, "7", "orders", "17")
-        write_in_run(client, tenant, labels, "text", user_id="7", tenant=tenant)
-    write_in_run(client, "expired", ("notes", "17"), "text", user_id="17")
-    client.erase("expired", everything=True, remove=True, timeout=0)
-    for user_id, tenant in (("17", ""), ("u217", "initech")):
-        say(client, user_id, user_id=user_id, tenant=tenant)
-    for name in ("mem/initech/7", "catalog/17", "imported/u217"):
-        remember(client, name, "text")
-    page = visit("/forget", memories=folder)
-    assert heading_of(page) == heading
-    assert "globex" not in str(listed_in(page))
 
 
 def test_a_number_in_a_name_is_no_evidence(client, file):

@@ -13,9 +13,11 @@ from statehouse.forgetting._customer.request import Request
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.events import ErasureChange
 
-_KIND_FIELD: Final = "forget"
-_LACKS_TENANT_FIELD: Final = "forget_without_tenant"
-_WROTE_IN_TENANT_FIELD: Final = "forget_in_tenant"
+KIND_FIELD: Final = "forget"
+
+# The *marks* of an erasure are facts about the customer that the erased data can no longer show.
+LACKS_TENANT: Final = "forget_without_tenant"
+WROTE_IN_TENANT: Final = "forget_in_tenant"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,18 +26,8 @@ class Erasure:
 
     item: Item
     commit_ts: int
-    lacks_tenant: bool = False
-    """The `Identity.lacks_tenant` of its plan, which the erased threads can no longer show."""
-    wrote_in_tenant: bool = False
-    """Likewise `Identity.wrote_in_tenant`, which the erased memories can no longer show."""
-
-
-def erasure_extra(
-    item: Item, *, lacks_tenant: bool = False, wrote_in_tenant: bool = False
-) -> dict[str, str]:
-    """Return the `extra` metadata of the commit that erases an item."""
-    flags = {_LACKS_TENANT_FIELD: lacks_tenant, _WROTE_IN_TENANT_FIELD: wrote_in_tenant}
-    return {_KIND_FIELD: item.kind} | {name: "true" for name, is_set in flags.items() if is_set}
+    marks: frozenset[str] = frozenset()
+    """The `Identity.marks` of its plan."""
 
 
 async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Erasure]:
@@ -46,11 +38,10 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
     """
     erasures = []
     async for event in client.replay(run_id=request.run_id, preview_bytes=0):
-        kind = event.metadata.extra.get(_KIND_FIELD)
+        kind = event.metadata.extra.get(KIND_FIELD)
         if kind not in get_args(ItemKind):
             continue
-        lacks_tenant = _LACKS_TENANT_FIELD in event.metadata.extra
-        wrote_in_tenant = _WROTE_IN_TENANT_FIELD in event.metadata.extra
+        marks = frozenset({LACKS_TENANT, WROTE_IN_TENANT}.intersection(event.metadata.extra))
         for operation in event.operations:
             change = operation.system_change
             # An erasure of what precedes the first commit only waited for the disks.
@@ -60,5 +51,5 @@ async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Er
                     address = only_thread_in(operation.agent_id)
                 item = Item(cast("ItemKind", kind), address)
                 before = change.before or event.commit_ts
-                erasures.append(Erasure(item, before, lacks_tenant, wrote_in_tenant))
+                erasures.append(Erasure(item, before, marks))
     return erasures

@@ -33,7 +33,7 @@ from statehouse.errors import (
     StatehouseError,
 )
 from statehouse.forgetting._customer import memories
-from statehouse.forgetting._customer.attempts import Erasure, erasure_extra
+from statehouse.forgetting._customer.attempts import KIND_FIELD, Erasure
 from statehouse.forgetting._customer.items import Address, Item
 from statehouse.forgetting._customer.report import ProgressCallback, RecordedRequests
 from statehouse.forgetting._failures import failure_of_item
@@ -82,16 +82,14 @@ class Eraser:
         progress: ProgressCallback,
         *,
         shown_at: int = 0,
-        lacks_tenant: bool = False,
-        wrote_in_tenant: bool = False,
+        marks: frozenset[str] = frozenset(),
     ) -> None:
         self._client = client
         self._attempt = attempt
         self._metadata = metadata
         self._progress = progress
         self._shown_at = shown_at
-        self._lacks_tenant = lacks_tenant
-        self._wrote_in_tenant = wrote_in_tenant
+        self._marks = marks
         self._conflicts: Counter[Address] = Counter()
         self._changed_agents: set[str] = set()
         """The agents whose changes caused the latest conflict."""
@@ -161,13 +159,10 @@ class Eraser:
                 continue  # The report proposes the fork, if it has values of its own.
             erased.add(part.address)
             before = status.before or status.commit_ts
-            erasure = Erasure(part, before, self._lacks_tenant, self._wrote_in_tenant)
-            self._attempt.erasures.append(erasure)
+            self._attempt.erasures.append(Erasure(part, before, self._marks))
 
     def _metadata_of(self, item: Item) -> dict[str, Any]:
-        extra = erasure_extra(
-            item, lacks_tenant=self._lacks_tenant, wrote_in_tenant=self._wrote_in_tenant
-        )
+        extra = {KIND_FIELD: item.kind} | dict.fromkeys(sorted(self._marks), "true")
         return self._metadata | {"extra": extra}
 
     async def _commit(self, item: Item, examined_at: int, *, is_busy: bool) -> ErasureStatus:

@@ -17,9 +17,15 @@ from statehouse.conversations._decoding.tagging import FRAMEWORK, LAYOUT, USER_A
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.items import Address, Coverage, Gap, listed_agents
 from statehouse.forgetting._customer.report import Check, Report
-from statehouse.forgetting._customer.request import identifying_conditions, user_conditions
+from statehouse.forgetting._customer.request import Request, identifying_conditions, user_conditions
 from statehouse.integrations._base.memory_files import MEMORY_FILES_LAYOUT
 from statehouse.integrations.pydantic_ai.shared_store import MOVED_LAYOUT
+
+
+def naming_attributes(request: Request) -> list[str]:
+    """Return the attributes that say whose a thread is. For `account=7`, `account` is one."""
+    metadata = dict.fromkeys(user_metadata(), "any") | identifying_conditions(request.filter)
+    return [USER_ATTRIBUTE, *dict(Labels.of([metadata]).pairs())]
 
 
 async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
@@ -29,9 +35,7 @@ async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
     left out, because the operator decides about it by name. The files of Anthropic's memory tool
     count as one thread for each agent.
     """
-    # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
-    identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
-    names = [USER_ATTRIBUTE, *dict(Labels.of([identity]).pairs())]
+    names = naming_attributes(plan.request)
     agents = await client.tooling.attribute_history(
         names=[FRAMEWORK, LAYOUT, *names], without=names
     )

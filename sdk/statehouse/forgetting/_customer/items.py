@@ -3,10 +3,12 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
+from urllib.parse import unquote
 
 from statehouse.conversations.users import User
 from statehouse.forgetting._customer.notes import NoteCounts
 from statehouse.integrations._base.recorded_requests import REQUESTS_PREFIX
+from statehouse.integrations.google_adk.layout import adk_user_of
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.memories import store_layout
 
@@ -69,11 +71,19 @@ class Address:
         if self.key:
             return store_layout.memory_name(self.agent_id, self.key)
         if self.is_in_store:
-            labels, _ = store_layout.item_names(self.agent_id, f"{self.prefix}:", {})
-            return store_layout.namespace_name(labels)
+            return store_layout.namespace_name(self.folder)
         if self.prefix and not self.is_thread_only:
             return f"{self.agent_id}/{self.prefix}"
         return self.agent_id
+
+    @property
+    def folder(self) -> store_layout.Namespace:
+        """The labels of a memory's folder, or of ADK's agent for a user. Otherwise none."""
+        if self.is_in_store:
+            return store_layout.item_names(self.agent_id, self.key or f"{self.prefix}:", {})[0]
+        if self.is_whole_agent and adk_user_of(self.agent_id):
+            return tuple(map(unquote, self.agent_id.split("/")))
+        return ()
 
     def in_agent(self, agent_id: str) -> "Address":
         """Return the address of the same keys in another agent, such as a fork."""
@@ -247,9 +257,9 @@ class Coverage:
         return address in self._keys or any(key_range.contains(address) for key_range in ranges)
 
 
-def first_names(names: Sequence[str], shown: int = _NAMES_SHOWN) -> str:
+def first_names(names: Sequence[str], shown: int = _NAMES_SHOWN, separator: str = ", ") -> str:
     """List the first few names, and count the others."""
-    listed = ", ".join(names[:shown])
+    listed = separator.join(names[:shown])
     if len(names) > shown:
         listed += f" and {len(names) - shown:,} more"
     return listed

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Collection, Mapping
 
 from statehouse import AsyncStatehouse
 from statehouse._values.names import fit_name
-from statehouse.conversations._decoding.tagging import Pair, attribute_value
+from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._threads.generations import replay_generations
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.forgetting._customer.items import Address, Item, batched
@@ -224,12 +224,6 @@ async def written_for_users(
             if version.is_readable:
                 found.append(version)
     return sorted(found, key=address_of)
-
-
-def tenants_of(version: MemoryVersion) -> frozenset[Pair]:
-    """Return the tenants that the run which wrote a version named beside its user."""
-    parts = (tenant.partition("=") for tenant in version.tenants)
-    return frozenset((name, value) for name, _, value in parts)
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------

@@ -12,24 +12,22 @@ Whatever else the search for the request's texts has found is then proposed, and
 repeated.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse
-from statehouse.config import user_metadata
-from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.users import User
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.forgetting import _own_keys
 from statehouse.forgetting._customer import memories
-from statehouse.forgetting._customer.attempts import Erasure, earlier_erasures
+from statehouse.forgetting._customer.attempts import WROTE_IN_TENANT, Erasure, earlier_erasures
 from statehouse.forgetting._customer.check import Occurrence, finding_of
-from statehouse.forgetting._customer.identity import Identity, are_several
+from statehouse.forgetting._customer.evidence import EvidenceReader
+from statehouse.forgetting._customer.identity import Identity
 from statehouse.forgetting._customer.items import (
     OWN_KEYS_GROUP,
     Address,
@@ -42,14 +40,9 @@ from statehouse.forgetting._customer.items import (
     requests_of,
 )
 from statehouse.forgetting._customer.notes import NoteCounts
+from statehouse.forgetting._customer.ownership import Verdict, decide
 from statehouse.forgetting._customer.report import UNREADABLE, ProgressCallback, Report
-from statehouse.forgetting._customer.request import (
-    THREADS_GROUP,
-    Request,
-    is_uuid,
-    other_conditions,
-    user_conditions,
-)
+from statehouse.forgetting._customer.request import Request, names_customer, user_conditions
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 from statehouse.integrations._base.deletion import PENDING
 from statehouse.integrations._base.memory_files import MEMORY_FILES
@@ -96,8 +89,8 @@ class Planner:
         self._identity = identity
         self._progress = progress
         self._threads = ThreadSelector(client, request.filter, histories_max=histories_max)
+        self._evidence = EvidenceReader(client, identity, self._threads)
         self._just_erased: tuple[Erasure, ...] = ()
-        self._erased_threads: set[str] | None = None
 
         # The result so far.
         self._items: dict[Address, Item] = {}
@@ -143,13 +136,15 @@ class Planner:
         await self._propose_findings(occurrences)
         await self._follow_and_decide()
 
-        await self._warn_of_other_writers()
+        items = await self._with_verdicts(self._reported_items())
+        if self._evidence.was_denied:
+            self._note_unknown(UNREADABLE)
         if self._request.filter:
             for agent_id in self._shared_stores:
                 self._note_unknown(shared_store.shared_store_problem(agent_id))
         report = Report(
             self._request,
-            items=self._reported_items(),
+            items=items,
             unknown=tuple(self._unknown),
             written_by_others=self._names_taken_for_others(),
             threads_left=len(self._threads.left - listed_agents(self._items.values())),
@@ -171,20 +166,13 @@ class Planner:
         """Add the threads that the filter matches and the memories that the request names."""
         found = []
         for item in await self._threads.select(now):
-            if await self._threads.missing_names(item.address.agent_id):
+            if await self._threads.is_tenant_unknown(item.address.agent_id):
                 self._has_proposed_thread = True
             elif item.kind == "agent" and await self._has_only_memory_files(item):
                 item = replace(item, state="selected", why="")
-            if self._request.proposes_threads and item.state == "selected":
-                self._has_proposed_thread = True
-                item = await self._proposed_unless_shared(item)
             found.append(item)
         for name in self._request.memories:
-            for item in await self._named_memories(name):
-                is_selected_folder = item.state == "selected" and item.is_memory_namespace
-                if is_selected_folder and await self._may_be_namesakes(item.address):
-                    continue  # Its memories have the customer's id, and so are each proposed.
-                found.append(item)
+            found += await self._named_memories(name)
         selected = []
         for item in found:
             if item.state == "selected":
@@ -198,21 +186,15 @@ class Planner:
             self._progress(f"Examining {number:,} of {len(selected):,}")
             await self._add_selected(item)
 
-    async def _may_be_namesakes(self, memory: Address) -> bool:
-        """Return whether another tenant has the id, and may have written in a memory or folder."""
-        if not self._identity.has_namesake:
-            return False
-        if self._erased_threads is None:
-            erasures = await self._find_erasures()
-            self._erased_threads = listed_agents(erasure.item for erasure in erasures)
-        return await self._identity.may_be_other_tenants(memory, self._erased_threads)
+    async def _decide(
+        self, memory: Address, versions: Sequence[MemoryVersion] | None = None
+    ) -> Verdict:
+        return decide(self._identity, await self._evidence.about(memory, versions))
 
-    async def _proposed_unless_shared(self, thread: Item) -> Item:
-        """Propose a thread with the user's others. A shared one is held back on its own instead."""
-        if await self._threads.why_shared(thread.address.agent_id, forks=()):
-            return thread
-        why = f"it has {self._request.filter}, after whom these memories are named"
-        return replace(thread, state="proposed", why=why, group=THREADS_GROUP)
+    def _may_be_namesakes(self, verdict: Verdict) -> bool:
+        """Return whether the customer's id may have written a memory in another tenant."""
+        has_other_tenant = any(each.name in self._identity.named_tenants for each in verdict.others)
+        return has_other_tenant or (verdict.is_tenant_unknown and self._identity.may_have_namesake)
 
     async def _has_only_memory_files(self, item: Item) -> bool:
         """Return whether an agent has the files of Anthropic's memory tool, and no other keys."""
@@ -224,8 +206,6 @@ class Planner:
     async def _named_memories(self, name: str) -> list[Item]:
         """Return what a name stands for. If it is missing, the threads are still to be erased."""
         if items := await memories.resolve_name(self._client, name):
-            if not self._request.filter:
-                return [await self._proposed_if_several_wrote(item) for item in items]
             judged = [await self._proposed_if_doubtful(item, name) for item in items]
             return [item for item in judged if item is not None]
         if not self._request.filter:
@@ -240,111 +220,44 @@ class Planner:
             )
         return []
 
-    async def _proposed_if_several_wrote(self, named: Item) -> Item:
-        """Make a namespace that is named without a filter a proposal, unless it is one customer's.
-
-        The operator may have typed `memories` for `memories/u1`. A single memory is exactly what
-        they have named, whoever wrote it.
-        """
-        if not named.is_memory_namespace:
-            return named
-        # One run can name a customer by several ids, such as user_id=42 and langfuse_user_id=ada.
-        # So the writers are one customer if some id is common to all of them.
-        ids_of_writers: list[set[str]] = []
-        thread_names: set[str] = set()
-        versions = await memories.readable_versions(self._client, named.address)
-        for version in versions:
-            if version.users:
-                ids_of_writers.append(set(version.users))
-            else:
-                thread_names.update(version.threads)
-        for agent_id in await memories.agents_of_threads(self._client, thread_names):
-            with self._noting_denial():
-                if users := await self._threads.users_of(agent_id):
-                    ids_of_writers.append({user.id for user in users})
-        if not ids_of_writers:
-            return named
-
-        common_ids = set.intersection(*ids_of_writers)
-        tenants = [memories.tenants_of(version) for version in versions if version.tenants]
-        if not common_ids:
-            user_name = user_metadata()[0]  # Any name for users finds an id under all of them.
-            writers = [User(user_name, user_id) for user_id in sorted(set.union(*ids_of_writers))]
-        elif are_several(tenants) and not any(map(is_uuid, common_ids)):
-            writers = [User(*pair) for pair in sorted(frozenset().union(*tenants))]
-        else:
-            return named
-        count = _key_count(await self._dry_run(named))
-        why = (
-            f"{describe_users(writers)} wrote in this namespace, so its {count:,} item(s) may be"
-            " several customers'"
-        )
-        return replace(named, state="proposed", why=why, other_writers=tuple(writers))
-
     async def _proposed_if_doubtful(self, named: Item, name: str) -> Item | None:
         """Make a named memory or namespace a proposal if it may be someone else's too.
 
         It may be if another customer wrote there: `memories/1` has user 1's id, but may be the
         namespace of organization 1. So may a namespace without the customer's id, such as
         `memories`. That cannot be rejected, because LangGraph allows no period in a label, so
-        `memories/ada@example_com` may be that of `ada@example.com`. If it is empty, the result is
-        None.
-        """
-        versions = await memories.readable_versions(self._client, named.address)
-        others = await self._other_writers(versions)
-        if not named.is_memory_namespace:
-            if not others:
-                return named
-            why = f"{describe_users(others)} wrote it, so it may be another customer's"
-            return replace(named, state="proposed", why=why, other_writers=tuple(others))
+        `memories/ada@example_com` may be that of `ada@example.com`. The result is None if it is
+        empty, or if its memories are each to be proposed.
 
+        Without a filter, the operator may have typed `memories` for `memories/u1`. But a single
+        memory is exactly what they have named, whoever wrote it.
+        """
+        has_filter = bool(self._request.filter)
+        if not (has_filter or named.is_memory_namespace):
+            return named
+        verdict = await self._decide(named.address)
+        others = verdict.others
+        if not named.is_memory_namespace:
+            if others:
+                why = f"{describe_users(others)} wrote it, so it may be another customer's"
+                return replace(named, state="proposed", why=why, other_writers=others)
+            if self._may_be_namesakes(verdict):
+                return replace(named, state="proposed", why="you named it")
+            return named
+
+        labels = store_layout.parse_namespace(name)
         if others:
             doubt = f"{describe_users(others)} wrote in this namespace"
-        elif self._request.names_customer(store_layout.parse_namespace(name)):
-            return named
+        elif not has_filter or names_customer(self._request.filter, labels):
+            return None if self._may_be_namesakes(verdict) else named
         else:
             doubt = "the labels of this namespace do not identify the customer"
         count = _key_count(await self._dry_run(named))
         if not count:
             return None
-        why = f"{doubt}, so its {count:,} item(s) may be other customers'"
-        return replace(named, state="proposed", why=why, other_writers=tuple(others))
-
-    async def _other_writers(self, versions: Iterable[MemoryVersion]) -> list[User]:
-        """Return the other customers whose runs wrote some versions of memories.
-
-        The users that a version records decide, because they are still there after its thread has
-        expired. If it has none, or the filter names no user to compare them with, its thread does.
-        """
-        own_users = user_conditions(self._request.filter)
-        own_ids = {attribute_value(user_id) for user_id in own_users.values()}
-        others: set[User] = set()
-        thread_names: set[str] = set()
-        for version in versions:
-            if not (own_users and version.users):
-                thread_names.update(version.threads)
-            elif own_ids.isdisjoint(version.users):
-                # A version records only ids, and any name for users finds an id under all of them.
-                others.update(User(min(own_users), user_id) for user_id in version.users)
-            else:
-                others.update(await self._other_tenants(version))
-        for agent_id in await memories.agents_of_threads(self._client, thread_names):
-            with self._noting_denial():
-                others.update(await self._threads.other_customers_of(agent_id))
-        return sorted(others)
-
-    async def _other_tenants(self, version: MemoryVersion) -> list[User]:
-        """Return the other tenants in which the customer's id wrote a version, as `tenant=globex`.
-
-        If the version does not record the metadata that the request names, this reads the thread
-        that wrote it, and finds nothing once that thread has been erased or trimmed.
-        """
-        others = self._identity.other_tenants(version)
-        if self._threads.may_name_tenant and not (others or self._identity.has_own_tenant(version)):
-            for agent_id in await memories.agents_of_threads(self._client, version.threads):
-                with self._noting_denial():
-                    others += await self._threads.other_tenants_of(agent_id)
-        return others
+        whose = "other" if has_filter else "several"
+        why = f"{doubt}, so its {count:,} item(s) may be {whose} customers'"
+        return replace(named, state="proposed", why=why, other_writers=others)
 
     async def _may_be_mistyped(self, now: datetime, erasures: list[Erasure]) -> bool:
         """Return whether a filter that matches nothing may have missed the customer's threads.
@@ -359,7 +272,7 @@ class Planner:
         if not users:
             return True
         possible_ids = set(users.values())
-        if self._identity.wrote_in_tenant or any(erasure.wrote_in_tenant for erasure in erasures):
+        if any(WROTE_IN_TENANT in each.marks for each in (self._identity, *erasures)):
             possible_ids.clear()  # Their threads are gone, and those with the id are a namesake's.
         for name in self._request.memories:
             labels = store_layout.parse_namespace(name)
@@ -551,44 +464,31 @@ class Planner:
             # own memories in it, so they must not share its name.
             is_contested = any(item.other_writers and item.address == own for item in named)
             group = "" if is_contested else own.name
-            for address, versions in (await memories.memories_at(self._client, own)).items():
+            for address, versions in (await self._evidence.memories_at(own)).items():
                 await self._propose_by_name(address, versions, group=group)
-        written = []
         for version in self._identity.written:
-            if not await self._other_tenants(version):
-                written.append(memories.address_of(version))
-        for address in dict.fromkeys(written):
-            self._propose("memory", address, why="a run of the customer wrote it")
+            address = memories.address_of(version)
+            verdict = await self._decide(address, [version])
+            if not (verdict.owner == "other" and self._may_be_namesakes(verdict)):
+                self._propose("memory", address, why="a run of the customer wrote it")
 
     async def _propose_by_name(
         self, address: Address, versions: list[MemoryVersion], *, group: str
     ) -> None:
-        """Propose a memory whose name has the customer's id, unless that is a coincidence.
-
-        If user 2 wrote `memories/1/2/home`, the 1 is something else, such as their organization.
-        Only a serial id has such twins: `patients/p5/dr-lee/visit` is about p5, whoever wrote it.
-        But any id may be another tenant's, as in `globex/ada/home` if ada of globex wrote it.
-        """
-        others = await self._other_writers(versions)
-        tenant_names = other_conditions(self._request.filter)
-        is_someone_elses = any(
-            memories.is_named_after(address, user.id)
-            for user in others
-            if self._request.has_serial_id or user.name in tenant_names
-        )
-        if is_someone_elses and address.name not in self._request.erase:
+        """Propose a memory whose name has the customer's id, unless that is a coincidence."""
+        verdict = await self._decide(address, versions)
+        if verdict.owner == "other" and address.name not in self._request.erase:
             # It could also be a note about the customer, filed under its author, so it is reported.
             self._taken_for_others.add(address)
             return
         why = "its name has the customer's id"
-        if others:
-            why += f", but {describe_users(others)} wrote it"
+        if verdict.others:
+            why += f", but {describe_users(verdict.others)} wrote it"
         # One decision must not cover both the customer's memories and those of their namesake.
-        is_namesakes = any(user.name in tenant_names for user in others)
-        if is_namesakes or await self._may_be_namesakes(address):
+        if self._may_be_namesakes(verdict):
             group = ""
         item = Item("memory", address, why=why, group=group, state="proposed")
-        self._new_proposals.append(replace(item, other_writers=tuple(others)))
+        self._new_proposals.append(replace(item, other_writers=verdict.others))
 
     def _propose_copies(self, item: Item, dry_run: ErasureStatus) -> None:
         """Propose the ancestors, forks and merge partners that the item's erasure leaves."""
@@ -648,6 +548,8 @@ class Planner:
 
     async def _propose_writers(self, memory: Item, *, erased_at: int | None) -> None:
         """Propose the threads that wrote a memory. This finds threads that name no user."""
+        if not self._request.proposes_writers:
+            return
         writers = await memories.threads_that_wrote(
             self._client, memory.address, erased_at=erased_at
         )
@@ -751,28 +653,32 @@ class Planner:
         was_written_again = known.state == "erased" and proposal.kind in ("memory", "keys")
         return not was_written_again
 
-    async def _warn_of_other_writers(self) -> None:
-        """Say which proposed memories other threads wrote too, even once they are decided."""
-        own_threads: set[str] = set()
-        for item in self._items.values():
-            if item.state in ("selected", "erased"):
-                own_threads.update(item.agent_ids)
-
-        for address, item in self._items.items():
-            has_known_writers = item.group or item.other_writers
-            if not item.is_memory_proposal or has_known_writers:
-                continue
-            versions = await memories.readable_versions(self._client, address)
-            if self._request.filter and (others := await self._other_writers(versions)):
-                why = f"{item.why}; it also has versions of {describe_users(others)}"
-                self._items[address] = replace(item, why=why, other_writers=tuple(others))
-                continue
-            names = {name for version in versions for name in version.threads}
-            if threads := set(await memories.agents_of_threads(self._client, names)) - own_threads:
-                why = f"{item.why}; it also has versions of {len(threads):,} other thread(s)"
-                self._items[address] = replace(item, why=why, other_thread_count=len(threads))
-
     # -- The report --------------------------------------------------------------------------------
+
+    async def _with_verdicts(self, items: Sequence[Item]) -> tuple[Item, ...]:
+        """Say what the evidence shows about each proposed memory, even once it is decided."""
+        chosen = [item for item in items if item.state in ("selected", "erased")]
+        own_threads = {agent_id for item in chosen for agent_id in item.agent_ids}
+        return tuple([await self._with_verdict(item, own_threads) for item in items])
+
+    async def _with_verdict(self, item: Item, own_threads: set[str]) -> Item:
+        if not item.is_memory_proposal or item.other_writers:
+            return item
+        memory = await self._evidence.about(item.address)
+        verdict = decide(self._identity, memory)
+        if verdict.others and self._request.filter:
+            why = f"{item.why}; it also has versions of {describe_users(verdict.others)}"
+            return replace(item, why=why, other_writers=verdict.others)
+        why, threads = item.why, set()
+        if not item.group:
+            names = {name for version in memory.versions for name in version.threads}
+            threads = set(await memories.agents_of_threads(self._client, names)) - own_threads
+        if threads:
+            why += f"; it also has versions of {len(threads):,} other thread(s)"
+        if verdict.doubt:
+            why += f", but {verdict.doubt}"
+        is_own = verdict.owner == "own"
+        return replace(item, why=why, other_thread_count=len(threads), is_own=is_own)
 
     def _reported_items(self) -> tuple[Item, ...]:
         """Return the items, except the undecided ones whose fate a larger item determines.

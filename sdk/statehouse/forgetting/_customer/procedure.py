@@ -308,8 +308,7 @@ class Procedure:
             job.metadata,
             lambda step: progress(f"{ERASING} {step}"),
             shown_at=job.shown_at,
-            lacks_tenant=plan.lacks_tenant,
-            wrote_in_tenant=plan.wrote_in_tenant,
+            marks=plan.marks,
         )
         try:
             while rest := await eraser.erase(items, examined_at=plan.examined_at):

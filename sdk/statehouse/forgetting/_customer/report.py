@@ -7,7 +7,7 @@ from typing import Any, Final, get_args
 from statehouse._shared.suggestions import Target
 from statehouse.forgetting._customer.items import Gap, Item, ItemState, first_names
 from statehouse.forgetting._customer.notes import NoteCounts
-from statehouse.forgetting._customer.request import Request, without_narrowing
+from statehouse.forgetting._customer.request import Request, has_customers_id, without_narrowing
 from statehouse.models.state import Model
 
 ProgressCallback = Callable[[str], object]
@@ -160,8 +160,7 @@ class Report:
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
         may_be_mistyped: Whether the filter matches no thread, although the customer may have some.
-        lacks_tenant: See `Identity`.
-        wrote_in_tenant: See `Identity`.
+        marks: See `Identity`.
         examined_at: The last commit before it was read.
         purge_deadline_days: Within how many days trimmed history leaves a node's files, or 0 if it
             has no deadline. None if retention has never trimmed anything.
@@ -180,8 +179,7 @@ class Report:
     check: Check | None = None
     waiting: tuple[str, ...] = ()
     may_be_mistyped: bool = False
-    lacks_tenant: bool = False
-    wrote_in_tenant: bool = False
+    marks: frozenset[str] = frozenset()
     examined_at: int = 0
     purge_deadline_days: int | None = None
     target: Target = field(default_factory=Target)
@@ -236,9 +234,7 @@ class Report:
     @property
     def covers_customer(self) -> bool:
         """Whether it is about all of a customer's data, and not some threads or memories."""
-        has_kept_thread = any(item.kind == "thread" for item in self.having("kept"))
-        is_only_folder = self.request.proposes_threads and has_kept_thread
-        return bool(self.request.filter) and not (is_only_folder or self.narrowing_summary)
+        return bool(self.request.filter) and not self.narrowing_summary
 
     @property
     def narrowing_summary(self) -> str:
@@ -295,7 +291,7 @@ class Report:
         # The customer's own runs are stopped, and others rarely read what is named after them. A
         # shared memory such as `cases/17` may be in the prompt of anyone's running turn.
         has_erased_shared_memory = any(
-            item.address.is_in_store and not self.request.is_named_after_customer(item.address)
+            item.address.is_in_store and not has_customers_id(self.request.filter, item.address)
             for item in self.having("erased")
         )
         if has_erased_shared_memory and self.requests.namespace_has_recorded:

@@ -13,18 +13,15 @@ from statehouse.config import user_metadata
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import TENANT_NAMES
 from statehouse.errors import InvalidRequestError
+from statehouse.forgetting._customer import ids
 from statehouse.forgetting._customer.items import Address, Gap, GapKind, Item
 
 RUN_ID_PREFIX: Final = "forget-"
-
-THREADS_GROUP: Final = "threads"
-"""The name that decides all threads that `Request.proposes_threads` proposes."""
 
 SEARCHED_CHARS_MAX: Final = 250
 """How much of a long id is searched for. That finds candidates, which are then compared exactly."""
 
 _CHECK_CHARS_MAX: Final = 256
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 _WHOLE_NUMBER: Final = re.compile(r"\s*[-+]?[0-9]+\s*")
 _FIELD_WITH_NUMBER: Final = re.compile(r"""[^\W\d]["']?\s*[:=]\s*-?[0-9]+\s*(?:[,})]|$)""")
 """As in `days: 30`, `days=30` or `{"days": 30}`."""
@@ -50,25 +47,42 @@ def other_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
     return {name: text for name, text in thread_filter.metadata.items() if name not in identifying}
 
 
-def tenant_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
-    """Return the tenants that tell a filter's user from others with that id. A UUID needs none."""
-    others = {} if has_uuid(thread_filter) else other_conditions(thread_filter)
-    return {name: value for name, value in others.items() if name in TENANT_NAMES}
+def customer_ids(thread_filter: ThreadFilter) -> set[str]:
+    """Return the values in a filter that identify the customer."""
+    return set(identifying_conditions(thread_filter).values())
 
 
-def has_uuid(thread_filter: ThreadFilter) -> bool:
-    """Return whether a filter identifies the customer by a UUID, which nobody else has."""
-    return any(map(is_uuid, identifying_conditions(thread_filter).values()))
+def has_unique_id(thread_filter: ThreadFilter) -> bool:
+    """Return whether a filter identifies the customer by an id that nobody else has."""
+    return any(map(ids.is_unique, customer_ids(thread_filter)))
 
 
-def is_uuid(customer_id: str) -> bool:
-    """Return whether an id is a UUID, with or without hyphens."""
-    return bool(_UUID.fullmatch(customer_id))
+def names_customer(thread_filter: ThreadFilter, labels: Iterable[str]) -> bool:
+    """Return whether the labels of a memory namespace identify a filter's customer.
+
+    Any one of a user's ids does. Other metadata does so only as a whole: for
+    `org=acme account=7`, the namespace `acme` may also hold that organization's other accounts.
+    """
+    own_ids = customer_ids(thread_filter)
+    if user_conditions(thread_filter):
+        return not own_ids.isdisjoint(labels)
+    return bool(own_ids) and own_ids.issubset(labels)
 
 
-def is_serial(customer_id: str) -> bool:
-    """Return whether an id is a number, which an order or an organization may have too."""
-    return customer_id.isdecimal()
+def has_customers_id(thread_filter: ThreadFilter, memory: Address) -> bool:
+    """Return whether the name of a memory or namespace of the store identifies the customer."""
+    return names_customer(thread_filter, map(unquote, memory.name.split("/")))
+
+
+def whole_customer(thread_filter: ThreadFilter) -> ThreadFilter:
+    """Return a filter without any condition that may leave out threads of the customer.
+
+    Only a known name is sure to be a tenant, and a unique id is one person in all of them.
+    """
+    others = {} if has_unique_id(thread_filter) else other_conditions(thread_filter)
+    tenants = {name: value for name, value in others.items() if name in TENANT_NAMES}
+    where = tuple(map("=".join, (tenants | identifying_conditions(thread_filter)).items()))
+    return without_narrowing(replace(thread_filter, where=where))
 
 
 def without_narrowing(thread_filter: ThreadFilter) -> ThreadFilter:
@@ -92,8 +106,7 @@ class Request:
         accept: For each kind of `Gap`, how many unexamined places the operator accepts at most.
         erase_shared: The names of single shared threads to erase, each with the `Item.why` that the
             operator saw. One that is shared for another reason by now awaits a new decision.
-        proposes_threads: Whether the filter's threads are only proposed, because the operator has
-            named a memory namespace, and the filter was inferred from its name.
+        proposes_writers: Whether to propose the threads that wrote the selected memories.
 
     Raises:
         InvalidRequestError: It selects nothing, or does not identify a customer.
@@ -107,7 +120,7 @@ class Request:
     checks: tuple[str, ...] = field(default=(), repr=False)
     accept: Mapping[str, int] = field(default_factory=dict)
     erase_shared: Mapping[str, str] = field(default_factory=dict)
-    proposes_threads: bool = False
+    proposes_writers: bool = True
 
     def __post_init__(self) -> None:
         # A filter of only a framework, a status or a time would select every customer's threads.
@@ -134,11 +147,11 @@ class Request:
                 f"only {', '.join(get_args(GapKind))} can be accepted; nothing was erased"
             )
 
-    def accepts(self, gap: "Gap") -> bool:
+    def accepts(self, gap: Gap) -> bool:
         """Return whether the operator has accepted a gap, and it has not outgrown their count."""
         return gap.count <= self.accept.get(gap.kind, 0)
 
-    def decision_name(self, proposal: "Item") -> str:
+    def decision_name(self, proposal: Item) -> str:
         """Return the name that decides a proposal: its own, its group's, or its kept agent's.
 
         The narrowest that is given decides. So `--erase memories/u1 --keep memories/u1/invoice`
@@ -151,7 +164,7 @@ class Request:
             agent = Address(proposal.address.agent_id)
             # The store's agent `store/orders` is shown as `orders`. But to keep the namespace `u1`
             # because others wrote there is no decision about the customer's own memories in it.
-            if agent.name in self.keep and not self.is_named_after_customer(agent):
+            if agent.name in self.keep and not has_customers_id(self.filter, agent):
                 return agent.name
             if agent.agent_id in self.keep:
                 return agent.agent_id
@@ -160,33 +173,12 @@ class Request:
     @property
     def customer_ids(self) -> set[str]:
         """The values in the filter that identify the customer."""
-        return set(identifying_conditions(self.filter).values())
-
-    @property
-    def has_serial_id(self) -> bool:
-        """Whether one of `customer_ids` is a number."""
-        return any(map(is_serial, self.customer_ids))
+        return customer_ids(self.filter)
 
     @property
     def whole_filter(self) -> ThreadFilter:
         """The filter without any condition that may leave out threads of the customer."""
-        conditions = tenant_conditions(self.filter) | identifying_conditions(self.filter)
-        where = tuple(f"{name}={value}" for name, value in conditions.items())
-        return without_narrowing(replace(self.filter, where=where))
-
-    def names_customer(self, labels: tuple[str, ...]) -> bool:
-        """Return whether the labels of a memory namespace identify the customer.
-
-        Any one of a user's ids does. Other metadata does so only as a whole: for
-        `org=acme account=7`, the namespace `acme` may also hold that organization's other accounts.
-        """
-        if user_conditions(self.filter):
-            return not self.customer_ids.isdisjoint(labels)
-        return bool(self.customer_ids) and self.customer_ids.issubset(labels)
-
-    def is_named_after_customer(self, memory: "Address") -> bool:
-        """Return whether the name of a memory or namespace of the store identifies the customer."""
-        return self.names_customer(tuple(unquote(part) for part in memory.name.split("/")))
+        return whole_customer(self.filter)
 
     @property
     def run_id(self) -> str:

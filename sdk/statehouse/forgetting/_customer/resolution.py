@@ -1,8 +1,9 @@
 """Answers "whose data is this?" for `forget`, for the export and for the console.
 
-`identity.py` says who is meant, and `plan.py` finds their data. In the result, what is the
-customer's on evidence is `selected`, or is a proposed memory with `is_own`. The latter may be
-copied, because a person can review a copy. To erase it still takes the operator's word.
+`identity.py` says who is meant, `plan.py` finds what may be theirs, and `ownership.py` decides.
+In the result, what is the customer's on evidence is `selected`, or is a proposed memory with
+`is_own`. The latter may be copied, because a person can review a copy. To erase it still takes the
+operator's word.
 """
 
 from collections.abc import Collection, Iterable
@@ -11,21 +12,16 @@ from datetime import datetime
 from typing import Final
 
 from statehouse import AsyncStatehouse
-from statehouse.config import user_metadata
-from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
+from statehouse.conversations._decoding.tagging import FRAMEWORK
 from statehouse.conversations.users import User
 from statehouse.forgetting._customer.attempts import Erasure
 from statehouse.forgetting._customer.check import Occurrence
-from statehouse.forgetting._customer.identity import Identity, identify
-from statehouse.forgetting._customer.items import Item, listed_agents
+from statehouse.forgetting._customer.gaps import naming_attributes
+from statehouse.forgetting._customer.identity import identify
+from statehouse.forgetting._customer.items import Item
 from statehouse.forgetting._customer.plan import Planner
 from statehouse.forgetting._customer.report import ProgressCallback, Report
-from statehouse.forgetting._customer.request import (
-    Request,
-    identifying_conditions,
-    other_conditions,
-    user_conditions,
-)
+from statehouse.forgetting._customer.request import Request, user_conditions
 from statehouse.forgetting._customer.threads import ThreadSelector, describe_users
 
 _HISTORIES_MAX_OF_COPY: Final = 8
@@ -66,29 +62,11 @@ async def resolve(
     histories_max = _HISTORIES_MAX_OF_COPY if for_copy else None
     planner = Planner(client, request, identity, progress, histories_max=histories_max)
     plan = await planner.read(now, occurrences=occurrences, just_erased=just_erased)
-    erased = listed_agents(plan.having("erased"))
-    items = [await _with_evidence(identity, item, erased) for item in plan.items]
     if for_copy:
-        why_several = await _why_several_customers(client, plan)
-        items = [await _held_back_if_doubtful(client, request, item, why_several) for item in items]
-    return replace(
-        plan,
-        items=tuple(items),
-        lacks_tenant=identity.lacks_tenant,
-        wrote_in_tenant=identity.wrote_in_tenant,
-        examined_at=head.commit_ts,
-    )
-
-
-async def _with_evidence(identity: Identity, item: Item, erased: Collection[str]) -> Item:
-    """Return an item, with what its name and its writers show if it is a proposed memory."""
-    if not item.is_memory_proposal or item.other_writers:
-        return item
-    if await identity.may_be_other_tenants(item.address, erased):
-        return replace(item, why=f"{item.why}, but its writer may be in another tenant")
-    if await identity.has_only_their_number(item.address):
-        return replace(item, why=f"{item.why}, but that number may mean something else")
-    return replace(item, is_own=await identity.owns(item.address))
+        why = await _why_several_customers(client, plan)
+        items = [await _held_back_if_doubtful(client, request, item, why) for item in plan.items]
+        plan = replace(plan, items=tuple(items))
+    return replace(plan, marks=identity.marks, examined_at=head.commit_ts)
 
 
 async def _why_several_customers(client: AsyncStatehouse, plan: Report) -> str:
@@ -122,18 +100,9 @@ async def _held_back_if_doubtful(
 
 async def _why_doubtful(client: AsyncStatehouse, request: Request, agent_id: str) -> str:
     """Explain why a thread may have another customer's words."""
-    history = client.tooling.attribute_history
-    names = list(dict(Labels.of([other_conditions(request.filter)]).indexed_pairs()))
-    for agent in await history(agent_id=agent_id, names=names) if names else ():
-        for name, values in agent.values.items():
-            if len(values) > 1:
-                return f"{name} has been {' and '.join(sorted(values))} in {agent_id}"
-
-    conditions = identifying_conditions(request.filter)
-    if not conditions:
+    if not request.customer_ids:
         return ""
-    labels = Labels.of([dict.fromkeys(user_metadata(), "any") | conditions])
-    without = [USER_ATTRIBUTE, *dict(labels.pairs())]
+    history, without = client.tooling.attribute_history, naming_attributes(request)
     for agent in await history(agent_id=agent_id, names=[FRAMEWORK], without=without):
         if FRAMEWORK in agent.values:
             return f"a thread without a user has had the id {agent_id} too"

@@ -6,9 +6,9 @@ LangGraph thread have the values of all its runs in no order. So this also reads
 the labels: a LangGraph thread's checkpoints, and the `LABELS` keys of any other thread.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
@@ -19,13 +19,15 @@ from statehouse.conversations._decoding.tagging import (
     UNINDEXED,
     USER_ATTRIBUTE,
     Labels,
+    Pair,
     attribute_value,
     grouped,
     merged_labels,
 )
 from statehouse.conversations._threads.generations import readable_versions
-from statehouse.conversations.users import User
+from statehouse.conversations.users import TENANT_NAMES, User, is_directory
 from statehouse.integrations.langgraph._decoder.summary import past_labels
+from statehouse.limits import ATTRIBUTE_NAME_BYTES_MAX
 
 PastValues = Mapping[str, Sequence[str]]
 """All values that a thread has ever had, by attribute name."""
@@ -44,6 +46,8 @@ class ThreadHistory:
             for LangGraph; in other frameworks a new value replaces the old one.
         has_overflowed: Whether some labels did not fit in the attributes, and so may be missing
             from `last_labels`.
+        of_clerks: The tenants that may be a clerk's, and not those of the thread's user.
+        directories: The values of `workspace` that are working directories from a `context=`.
     """
 
     values: PastValues
@@ -51,6 +55,8 @@ class ThreadHistory:
     runs: Sequence[Labels] = ()
     accumulates_labels: bool = False
     has_overflowed: bool = False
+    of_clerks: frozenset[Pair] = frozenset()
+    directories: frozenset[Pair] = frozenset()
 
     @classmethod
     async def read(cls, client: AsyncStatehouse, agent_id: str, names: Iterable[str]) -> Self:
@@ -62,8 +68,9 @@ class ThreadHistory:
             names: The attributes to put in `values`, besides the frameworks and users.
         """
         names = list(dict.fromkeys([*user_metadata(), *names]))
+        valid = [name for name in names if len(name.encode()) <= ATTRIBUTE_NAME_BYTES_MAX]
         query = client.tooling.attribute_history(
-            agent_id=agent_id, names=[FRAMEWORK, USER_ATTRIBUTE, UNINDEXED, *names]
+            agent_id=agent_id, names=[FRAMEWORK, USER_ATTRIBUTE, UNINDEXED, *valid]
         )
         agents = await query
         if not agents:
@@ -79,11 +86,12 @@ class ThreadHistory:
                 sources.append(result.values)
             names += writers_names
 
-        runs = []
+        checkpoints = []
         if "langgraph" in agent.values.get(FRAMEWORK, ()):
-            runs = await past_labels(client, agent_id)
-        for run in runs:
-            sources.append(_values_in(run, names))
+            checkpoints = await past_labels(client, agent_id)
+        runs = [labels for labels, _ in checkpoints]
+        sources += [_values_in(run, names) for run in runs]
+        of_context, proven = _tenants_of_contexts(checkpoints)
 
         label_versions = []
         if UNINDEXED in agent.values:
@@ -102,6 +110,8 @@ class ThreadHistory:
             runs=runs if is_langgraph_now else (),
             accumulates_labels=is_langgraph_now,
             has_overflowed=OVERFLOW in agent.last,
+            of_clerks=frozenset(of_context - proven),
+            directories=frozenset(pair for pair in of_context if is_directory(*pair)),
         )
 
     @property
@@ -119,21 +129,21 @@ class ThreadHistory:
         """Whether the metadata of a checkpoint cannot be read, as when it is encrypted."""
         return any(not run.metadata for run in self.runs)
 
+    def had(self, name: str) -> list[str]:
+        """Return the `values` of a name. An empty one names nothing."""
+        return [value for value in self.values.get(name, ()) if value]
+
+    def may_be_clerks(self, tenant: Pair) -> bool:
+        """Return whether a tenant may have come with a clerk. Only a checkpoint rules that out."""
+        is_unknown = self.accumulates_labels and not self.runs
+        return tenant in self.of_clerks or (is_unknown and tenant[0] in TENANT_NAMES)
+
     def has_labels(self, wanted: Labels) -> bool:
         """Return whether a listing shows the wanted labels, or did when the thread was deleted."""
         pairs = set(self.last_labels.pairs())
         for run in self.runs:
             pairs.update(self._without_deleted_labels(run).pairs())
         return pairs.issuperset(self._without_users(wanted).pairs())
-
-    def names_never_had(self, wanted: Labels) -> list[str]:
-        """Return the wanted metadata names of which the thread has never had any value."""
-        all_labels = (self.last_labels, *self.runs)
-        names = []
-        for name in self._without_users(wanted).metadata:
-            if not any(value for labels in all_labels for value in labels.metadata.get(name, ())):
-                names.append(name)
-        return names
 
     def has_newer_value(self, wanted: Labels) -> bool:
         """Return whether the latest run to set one of the wanted names gave it another value."""
@@ -142,21 +152,6 @@ class ThreadHistory:
             if latest_values and latest_values != wanted_values:
                 return True
         return False
-
-    def values_instead_of(self, wanted: Labels) -> list[tuple[str, str]]:
-        """Return the metadata in which the thread has always differed from `wanted`, users aside.
-
-        If `tenant=acme` is wanted, a thread of globex gives `[("tenant", "globex")]`. A thread that
-        has no tenant gives nothing, and so does one that has had both tenants.
-        """
-        pairs = []
-        for name, (wanted_value,) in self._without_users(wanted).metadata.items():
-            values: set[str] = set()
-            for labels in (self.last_labels, *self.runs):
-                values.update(labels.metadata.get(name, ()))
-            if wanted_value not in values:
-                pairs += [(name, value) for value in sorted(values) if value]
-        return pairs
 
     def is_latest_value_unknown(self, wanted: Labels) -> bool:
         """Return whether a wanted name has several values, and no run says which is the latest."""
@@ -228,10 +223,27 @@ def merge_values(sources: Iterable[PastValues]) -> PastValues:
     return {name: list(dict.fromkeys(values)) for name, values in merged.items()}
 
 
-def _values_in(labels: Labels, names: Iterable[str]) -> PastValues:
-    """Return the values of some names, in the form that they have in attributes."""
-    values = {}
-    for name in names:
-        if name in labels.metadata:
-            values[name] = [attribute_value(value) for value in labels.metadata[name]]
-    return values
+def _tenants_of_contexts(
+    checkpoints: Iterable[tuple[Labels, Mapping[str, Any]]],
+) -> tuple[set[Pair], set[Pair]]:
+    """Return the tenants that first came from a context, and those that one shows to be the user's.
+
+    A later config shows nothing: the code that continues a thread repeats all its metadata there.
+    """
+    seen: set[Pair] = set()
+    of_context: set[Pair] = set()
+    proven: set[Pair] = set()
+    for labels, context in checkpoints:
+        tenants = {
+            (name, attribute_value(str(context[name]))) for name in context if name in TENANT_NAMES
+        }
+        of_context |= tenants - seen
+        if len(context) > len(tenants):  # See `CONTEXT_USERS`.
+            proven |= tenants
+        seen.update(labels.pairs())
+    return of_context, proven
+
+
+def _values_in(labels: Labels, names: Container[str]) -> PastValues:
+    """Return the values of some attributes, in the form that they have there."""
+    return grouped((name, attribute_value(text)) for name, text in labels.pairs() if name in names)

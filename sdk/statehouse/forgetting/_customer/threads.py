@@ -9,8 +9,8 @@ A thread matches if it meets every condition of the filter:
 
     condition               the thread matches if                        deleted threads
     user_id=u1 (a user)     it ever had that id, under any user name     can match
-    tenant=acme, with it    it ever had that tenant (not for a UUID)     can match
-    plan=free (other data)  that is its latest value of `plan`           can match
+    team=a, beside a user   it ever had that value, which is a tenant    can match
+    plan=free, without one  that is its latest value of `plan`           can match
     a tag                   it has the tag, or had it when deleted       can match
     a framework             that framework ever wrote it                 can match
     a status or a time      `find_threads` lists it now                  never match
@@ -20,9 +20,7 @@ A "user name" is a metadata name that identifies users, such as `user_id` or `la
 `expire` reject any other. With a status or a time, only what `find_threads` lists for the whole
 filter can match, so the user must then be under a name by which the listing finds them.
 
-A filter may have a user and other metadata, as in `tenant=acme user_id=7`. A thread of user 7 that
-never had a tenant may be from before the application passed one, or be another tenant's. So it is
-proposed, if it meets the other conditions.
+`ownership.py` decides about the user and the tenant. The other conditions only narrow the result.
 
 `ThreadSelector.select` works in two steps. Queries in the node first narrow all agents down to a
 few *candidates*, which may include too many but never too few. Then `examine` reads the history of
@@ -37,7 +35,7 @@ it, or one of its forks, has had another user or tenant too. So a thread is eras
 decision only if it certainly matches and is not shared, and its forks are then erased with it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -54,12 +52,14 @@ from statehouse.conversations._decoding.tagging import (
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.users import User
-from statehouse.forgetting._customer.items import Address, Item, ItemKind, batched
+from statehouse.forgetting._customer.identity import Identity
+from statehouse.forgetting._customer.items import Address, Item, ItemKind, batched, first_names
+from statehouse.forgetting._customer.ownership import Verdict, decide
 from statehouse.forgetting._customer.request import (
     SEARCHED_CHARS_MAX,
     identifying_conditions,
-    tenant_conditions,
     user_conditions,
+    whole_customer,
 )
 from statehouse.forgetting._customer.thread_history import (
     PastValues,
@@ -99,14 +99,11 @@ class ThreadSelector:
         self._listed_without_tenant: set[str] = set()
         self.left: set[str] = set()
 
-        # Users match at any point in history and other labels only at its end, so the filter's
-        # metadata is split: `user_id=u1 plan=free` into {"user_id": "u1"} and {"plan": "free"}.
+        self._customer = Identity(thread_filter)
         self._wanted_users = user_conditions(thread_filter)
-        self._wanted_tenants = tenant_conditions(thread_filter)
-        other_metadata = dict(sorted(thread_filter.metadata.items()))
-        for name in self._wanted_users:
-            del other_metadata[name]
-        self._wanted_labels = Labels.of([other_metadata], thread_filter.tag)
+        metadata = {} if self._wanted_users else dict(sorted(thread_filter.metadata.items()))
+        self._wanted_labels = Labels.of([metadata], thread_filter.tag)
+        """What must hold at the end of a thread's history. A user and a tenant may at any point."""
 
         # A status and a last activity exist only in the listing, not in a thread's history.
         self._requires_listing = bool(
@@ -121,26 +118,16 @@ class ThreadSelector:
         """
         if not self._filter:
             return []
-        items = []
+        items, whole = [], Identity(whole_customer(self._filter))
         for agent_id in sorted(await self.find_candidates(now)):
             item = await self.examine(agent_id)
             if item is not None:
                 items.append(item)
-            elif self._is_customers(await self.history_of(agent_id)):
+                continue
+            history = await self.history_of(agent_id)
+            if history.is_thread and decide(whole, history).owner != "other":
                 self.left.add(agent_id)
         return items
-
-    def _is_customers(self, history: ThreadHistory) -> bool:
-        """Return whether a thread meets the conditions that say who the customer is."""
-        if not history.is_thread:
-            return False
-        if self._wanted_users:
-            never_had = self._wanted_tenants.keys() - self._tenants_had(history)
-            has_other_tenant = any(history.values.get(name) for name in never_had)
-            return self._had_users(history) and not has_other_tenant
-        metadata = self._wanted_labels.metadata
-        wanted = Labels(metadata) if metadata else self._wanted_labels
-        return history.has_labels(wanted) and not history.has_newer_value(wanted)
 
     # -- Step 1: find the candidates ---------------------------------------------------------------
 
@@ -148,7 +135,7 @@ class ThreadSelector:
         """Return the threads that are listed for the filter, and those that once may have been."""
         listing = await find_threads(self._client, **self._filter.arguments(now))
         self._listed = {thread.agent_id for thread in listing}
-        if self._requires_listing and self.may_name_tenant:
+        if self._requires_listing and self._customer.named_tenants:
             where = tuple(f"{name}={user_id}" for name, user_id in self._wanted_users.items())
             arguments = replace(self._filter, where=where).arguments(now)
             listing = await find_threads(self._client, **arguments)
@@ -171,8 +158,7 @@ class ThreadSelector:
         wanted_attributes = {}
         if self._wanted_users:
             # `user_id=u1` also finds a thread with `langfuse_user_id=u1`.
-            user_ids = [attribute_value(user_id) for user_id in self._wanted_users.values()]
-            wanted_attributes = dict.fromkeys(user_metadata(), user_ids)
+            wanted_attributes = dict.fromkeys(user_metadata(), sorted(self._customer.user_ids))
         elif indexed_pairs:
             wanted_attributes = {name: [value]}
         # The writer may have had a user name that this process does not know. An application with
@@ -215,42 +201,27 @@ class ThreadSelector:
         """Return a candidate as a selected or proposed item, or None if it does not match."""
         address = Address(agent_id)
         history = await self.history_of(agent_id)
-        missing_names = await self.missing_names(agent_id)
-        metadata = self._wanted_labels.metadata
-        settled = {*missing_names, *self._tenants_had(history)}
-        kept = {name: values for name, values in metadata.items() if name not in settled}
-        wanted = Labels(kept, self._wanted_labels.tags)
+        verdict, wanted = await self.verdict_on(agent_id), self._wanted_labels
 
         # The listing proves every condition, except that the metadata is still the latest. For any
         # other candidate, such as a deleted thread, the history has to prove them.
         if agent_id not in self._listed:
-            is_listed_otherwise = bool(missing_names) and agent_id in self._listed_without_tenant
-            if self._requires_listing and not is_listed_otherwise:
+            if self._requires_listing and agent_id not in self._listed_without_tenant:
                 return None
-            if not (self._had_framework(history) and self._had_users(history)):
-                # A thread with no known user and unreadable metadata may be anyone's. For example,
-                # its attributes overflowed, and its checkpoints are encrypted. Its other labels
-                # are unreadable too, so they cannot rule it out.
-                is_user_hidden = history.has_unreadable_run and not users_in(history.values)
-                if self._wanted_users and is_user_hidden:
-                    why = "its metadata cannot be read, so its user is unknown"
-                    return Item("thread", address, why=why, state="proposed")
+            if verdict.owner == "other" or not self._had_framework(history):
                 return None
-            if not history.has_labels(wanted):
+            # If even its user cannot be read, its other labels cannot rule it out.
+            is_unreadable = verdict.owner == "proposed" and not verdict.is_tenant_unknown
+            if not (history.has_labels(wanted) or is_unreadable):
                 return None
+            if verdict.owner == "proposed":
+                kind: ItemKind = "thread" if history.is_thread else "agent"
+                return Item(kind, address, why=verdict.doubt, state="proposed")
 
         # A LangGraph thread keeps the labels of all its runs. After a run with plan=free and then
         # one with plan=pro it has both, but `plan=free` must not erase a customer who has upgraded.
         if history.has_newer_value(wanted):
             return None
-
-        if missing_names:
-            why = (
-                f"it has the customer's id, but never had {' or '.join(missing_names)}, so it may"
-                " be someone else's"
-            )
-            kind: ItemKind = "thread" if history.is_thread else "agent"
-            return Item(kind, address, why=why, state="proposed")
         if not history.is_thread:
             # For example, the application's own agent `account-u1` with the attribute user_id=u1.
             why = "it is not a thread, but its attributes match"
@@ -261,35 +232,14 @@ class ThreadSelector:
             return Item("thread", address, why=why, state="proposed")
         return Item("thread", address, state="selected")
 
-    async def missing_names(self, agent_id: str) -> list[str]:
-        """Return the metadata beside the filter's user that a thread of that user never had."""
-        history = await self.history_of(agent_id)
-        if agent_id in self._listed or not (self.may_name_tenant and self._had_users(history)):
-            return []
-        had = self._tenants_had(history)
-        return [name for name in history.names_never_had(self._wanted_labels) if name not in had]
-
-    def _tenants_had(self, history: ThreadHistory) -> list[str]:
-        """Return the names of the filter's tenants that a thread has ever had."""
-        return [
-            name
-            for name, tenant in self._wanted_tenants.items()
-            if attribute_value(tenant) in history.values.get(name, ())
-        ]
+    async def is_tenant_unknown(self, agent_id: str) -> bool:
+        """Return whether a thread has the filter's user, but perhaps in another tenant."""
+        return agent_id not in self._listed and (await self.verdict_on(agent_id)).is_tenant_unknown
 
     def _had_framework(self, history: ThreadHistory) -> bool:
         """Return whether the filter's framework ever wrote a thread. True if it names none."""
         framework = self._filter.framework
         return not framework or framework in history.values.get(FRAMEWORK, ())
-
-    def _had_users(self, history: ThreadHistory) -> bool:
-        """Return whether a thread has had every user in the filter. True if it names none."""
-        past_ids = {user.id for user in users_in(history.values)}
-        for user_id in self._wanted_users.values():
-            # A long id is stored in a shortened form.
-            if user_id not in past_ids and attribute_value(user_id) not in past_ids:
-                return False
-        return True
 
     # -- Whose a thread is -------------------------------------------------------------------------
 
@@ -298,10 +248,14 @@ class ThreadSelector:
         if agent_id not in self._histories:
             if len(self._histories) == self._histories_max:
                 self._histories.clear()
-            identity = Labels.of([identifying_conditions(self._filter)])
-            names = [name for name, _ in identity.indexed_pairs()] + list(self._wanted_tenants)
+            conditions = Labels.of([identifying_conditions(self._filter)])
+            names = [*dict(conditions.indexed_pairs()), *self._customer.named_tenants]
             self._histories[agent_id] = await ThreadHistory.read(self._client, agent_id, names)
         return self._histories[agent_id]
+
+    async def verdict_on(self, agent_id: str) -> Verdict:
+        """Return whether a thread is the customer's, whatever else the filter asks for."""
+        return decide(self._customer, await self.history_of(agent_id))
 
     def clear_histories(self) -> None:
         """Free the histories that were read so far. They are read again if they are needed."""
@@ -327,49 +281,10 @@ class ThreadSelector:
         the customer's own thread, and `user_id=7 with tenant=globex` does not.
         """
         users = describe_users(await self.users_of(agent_id))
-        if self.may_name_tenant and (tenants := await self.other_tenants_of(agent_id)):
+        others = (await self.verdict_on(agent_id)).others
+        if tenants := [other for other in others if other.name in self._customer.named_tenants]:
             return f"{users} with {describe_users(tenants)}"
         return users
-
-    async def other_customers_of(self, agent_id: str) -> list[User]:
-        """Return whom a thread has belonged to, except the customer that the filter names."""
-        values = (await self.history_of(agent_id)).values
-        if self._wanted_users:
-            own_ids = {attribute_value(user_id) for user_id in self._wanted_users.values()}
-            users = users_in(values)
-            other_users = [user for user in users if user.id not in own_ids]
-            if users and not other_users:
-                return await self.other_tenants_of(agent_id)
-            return other_users
-
-        # The filter's own names stand for the customer: for `account=7`, account=8 is another one.
-        others = []
-        for name, own_value in identifying_conditions(self._filter).items():
-            for value in values.get(name, ()):
-                if value and value != attribute_value(own_value):
-                    others.append(User(name, value))
-        if others or await self.examine(agent_id) is not None:
-            return others
-        return users_in(values)
-
-    @property
-    def may_name_tenant(self) -> bool:
-        """Whether the filter has other metadata beside a user. Any of it may be their tenant."""
-        return bool(self._wanted_users and self._wanted_labels.metadata)
-
-    async def other_tenants_of(self, agent_id: str) -> list[User]:
-        """Return what makes a thread with the customer's id someone else's.
-
-        For `tenant=acme user_id=7`, user 7 of another tenant is another customer, who is reported
-        as `tenant=globex`.
-        """
-        history = await self.history_of(agent_id)
-        pairs = history.values_instead_of(self._wanted_labels)
-        # Either may have written in a thread that has had two tenants.
-        for name in self._tenants_had(history):
-            own = attribute_value(self._wanted_tenants[name])
-            pairs += [(name, value) for value in history.values[name] if value not in ("", own)]
-        return [User(*pair) for pair in dict.fromkeys(pairs)]
 
     async def why_shared(self, agent_id: str, forks: Iterable[str]) -> str:
         """Explain who else would lose data if a thread were erased. Empty if nobody would.
@@ -390,9 +305,8 @@ class ThreadSelector:
         """Describe the people in a thread's past metadata. Empty if there is at most one."""
         # Two values of one name are two people, as with user_id=u1 and later user_id=u2. If the
         # filter names no user, its own names stand for the customer: `account=7` makes a thread
-        # shared that has also had account=8. So `forget plan=pro` holds back an upgraded thread,
-        # and `forget user_id=u1 plan=pro` does not. User 7 of acme is not user 7 of globex either.
-        identifying_names = [*identifying_conditions(self._filter), *self._wanted_tenants]
+        # shared that has also had account=8. User 7 of team a is not user 7 of team b either.
+        identifying_names = [*identifying_conditions(self._filter), *self._customer.named_tenants]
         for name in [*user_names(values), *identifying_names]:
             ids = sorted(value for value in values.get(name, ()) if value)
             if len(ids) > 1:
@@ -402,9 +316,7 @@ class ThreadSelector:
         # one person or two. Only the operator knows, and says "one" by putting both in the filter.
         users = users_in(values)
         user_ids = {user.id for user in users}
-        ids_in_filter = set()
-        for value in self._filter.metadata.values():
-            ids_in_filter.update([value, attribute_value(value)])
+        ids_in_filter = map(attribute_value, self._filter.metadata.values())
         if len(user_ids) > 1 and not user_ids.issubset(ids_in_filter):
             return f"it has had {describe_users(users)}"
         return ""
@@ -419,7 +331,7 @@ async def is_user(client: AsyncStatehouse, user_id: str) -> bool:
     return bool(await client.tooling.attribute_history(where, users=ids, limit=1))
 
 
-def describe_users(users: list[User]) -> str:
+def describe_users(users: Sequence[User]) -> str:
     """Name the first few users, as in `user_id=u1 and user_id=u2`."""
     if not users:
         return "no user"
@@ -427,10 +339,7 @@ def describe_users(users: list[User]) -> str:
 
 
 def _first_few(names: list[str]) -> str:
-    shown = names[:USERS_SHOWN_MAX]
-    if len(names) > USERS_SHOWN_MAX:
-        shown.append(f"{len(names) - USERS_SHOWN_MAX:,} more")
-    return " and ".join(shown)
+    return first_names(names, USERS_SHOWN_MAX, " and ")
 
 
 def _has_metadata(key: str) -> bool:

@@ -22,7 +22,7 @@ from statehouse._toolkit.cluster import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED
-from statehouse.conversations.users import TENANT_NAMES
+from statehouse.conversations.users import TENANT_NAMES, is_directory
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.fence import Fence, fence_at_last_value
 from statehouse.integrations.langgraph._format.layout import BACKGROUND_TASKS, NEWEST, GraphKeys
@@ -32,7 +32,7 @@ from statehouse.integrations.langgraph._runtime import context, memory_managers,
 from statehouse.integrations.langgraph._runtime.context import GraphTask, settings_of
 from statehouse.integrations.langgraph._runtime.fences import FencedRun, RunUsers, run_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs, Task
-from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
+from statehouse.memories.store_layout import UNPROVEN, WRITER_NAME_CHARS_MAX
 
 _logger = logging.getLogger("statehouse")
 
@@ -211,7 +211,7 @@ class Tracker:
             settled = fenced_runs[0].users if fenced_runs[0] else RunUsers()
             users = users or _as_attributes(settled.of_context or settled.visitors)
             name, fences = _name_in(waiting[0].config), _fences_of(fenced_runs)
-            tenants = tenants_in(config, settled.tenants)
+            tenants = tenants_in(config, settled.tenants, has_clerk=settled.has_clerk)
             step = CallingStep(
                 name, location, recorders, run, self, users=users, tenants=tenants, fences=fences
             )
@@ -227,9 +227,9 @@ class Tracker:
             users = users or in_context
         if not users:
             return step
-        is_clerk = not set(users).issuperset(in_context)
-        of_context = {} if is_clerk else ids_in_context(config, TENANT_NAMES)
-        return replace(step, users=users, tenants=tenants_in(config, of_context))
+        of_context, has_clerk = context_tenants(config, users, {} if step.checkpoint_id else None)
+        tenants = tenants_in(config, of_context, has_clerk=has_clerk)
+        return replace(step, users=users, tenants=tenants)
 
 
 def own_labels(thread_id: object, users: Iterable[str]) -> frozenset[str]:
@@ -288,13 +288,45 @@ def users_in(config: runs.Config) -> list[str]:
     return [attribute_value(text) for text in map(_id_text, given) if text]
 
 
-def tenants_in(config: runs.Config, of_context: Mapping[str, str]) -> list[str]:
+def context_tenants(
+    config: runs.Config, user_ids: Iterable[str], stored: Mapping[str, object] | None
+) -> tuple[dict[str, str], bool]:
+    """Decide which tenants of its `context=` a run records, in its thread and in its memories.
+
+    A clerk's tenant may be the customer's, or the operator's own. So it adds nothing to a stored
+    thread. But a new one has no better evidence to tell two tenants' customers apart.
+
+    Args:
+        config: The run's config.
+        user_ids: The users that the run records, as attributes have them.
+        stored: The metadata of the checkpoint that it continues, or None if there is none.
+
+    Returns:
+        The tenants by name, and whether they came with a clerk: a user who is not recorded.
+    """
+    tenants = ids_in_context(config, TENANT_NAMES)
+    in_context = _as_attributes(ids_in_context(config, user_metadata()))
+    has_clerk = not set(user_ids).issuperset(in_context)
+    if has_clerk and stored is not None and not tenants.items() <= stored.items():
+        return {}, has_clerk
+    return tenants, has_clerk
+
+
+def tenants_in(
+    config: runs.Config, of_context: Mapping[str, str], *, has_clerk: bool = False
+) -> list[str]:
     """Return a run's tenants as NAME=VALUE. As for its thread, those in its config come first."""
     given = {**settings_of(config), **(config.get("metadata") or {})}
     if not of_context and _TENANT_NAMES.isdisjoint(given):
         return []
-    ids = {name: _id_text(given.get(name)) or of_context.get(name) for name in TENANT_NAMES}
-    return [f"{name}={attribute_value(text)}" for name, text in ids.items() if text]
+    tenants = []
+    for name in TENANT_NAMES:
+        if text := _id_text(given.get(name)):
+            tenants.append(f"{name}={attribute_value(text)}")
+        elif text := of_context.get(name):
+            mark = UNPROVEN if has_clerk or is_directory(name, text) else ""
+            tenants.append(f"{mark}{name}={attribute_value(text)}")
+    return tenants
 
 
 def _id_text(value: object) -> str | None:

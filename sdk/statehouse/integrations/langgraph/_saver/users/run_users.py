@@ -29,7 +29,10 @@ from statehouse.integrations.langgraph._format.layout import (
     UUID_USERS,
 )
 from statehouse.integrations.langgraph._runtime.fences import FencedRun, RunUsers
-from statehouse.integrations.langgraph._runtime.recorded_reads import ids_in_context
+from statehouse.integrations.langgraph._runtime.recorded_reads import (
+    context_tenants,
+    ids_in_context,
+)
 from statehouse.integrations.langgraph._saver.loading.lookup import Found
 
 
@@ -46,15 +49,20 @@ def named_users(metadata: Mapping[str, Any]) -> dict[str, str]:
     return {name: user_id for name, user_id in ids.items() if user_id}
 
 
-def context_users_of(run: FencedRun | None, metadata: Mapping[str, Any]) -> Mapping[str, str]:
-    """Return the users and tenants that a commit takes from its run's context.
+def context_users_of(run: FencedRun | None, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the `CONTEXT_USERS` of a commit: the users and tenants from its run's context.
 
     Those in its `metadata` come first. A subgraph may name its own there.
     """
     if run is None:
         return {}
-    tenants = {name: text for name, text in run.users.tenants.items() if not metadata.get(name)}
-    return tenants if named_users(metadata) else {**run.users.of_context, **tenants}
+    users = run.users
+    tenants = {name: text for name, text in users.tenants.items() if not metadata.get(name)}
+    if users.of_context and not named_users(metadata):
+        return {**users.of_context, **tenants}
+    if not tenants or users.has_clerk or users.visitors:
+        return tenants
+    return {**tenants, CONTEXT_USER_ID: None}  # The context names no other user.
 
 
 async def settle(
@@ -75,11 +83,10 @@ async def settle(
             attributes = await client.get_attributes(run.graph.thread)
             _assign_role(users, in_context, attributes, may_be_first=not were_visitors)
 
-    # A clerk's tenant may be the operator's own, so it does not add to those of a stored thread.
-    tenants = ids_in_context(config, TENANT_NAMES)
-    is_clerk = in_context == users.ignored and not _includes(in_config, in_context)
-    if not is_clerk or found.checkpoint is None or _includes(stored, tenants):
-        users.tenants = tenants
+    recorded = in_config or users.of_context or users.visitors
+    users.tenants, users.has_clerk = context_tenants(
+        config, map(attribute_value, recorded.values()), stored if found.checkpoint else None
+    )
 
     is_listed = _includes(named_users(stored), in_config or users.of_context)
     users.are_stored = found.checkpoint is not None and is_listed and not users.visitors
