@@ -3,15 +3,18 @@ import type { RunnableConfig } from "@langchain/core/runnables";
 import { textOfId } from "../selection.js";
 
 const APPLICATION_ID = /^(?!__|thread_id$|checkpoint_id$).+(_id|Id|ID)$/;
+/** Without these, `forget` would take the users 7 of two tenants for one person. */
+const TENANT = /^(tenant|org|organization|company|workspace)$/;
 
 /**
  * Return what the thread can be found by: the scalar metadata and the tags of its run.
  *
- * Of `configurable` it takes only ids, such as `user_id`. The rest may be credentials, which
- * LangGraph.js never stores.
+ * Of `configurable` it takes only ids, such as `user_id`, and tenants. The rest may be credentials,
+ * which LangGraph.js never stores.
  */
 export function labelsOf({ configurable = {}, metadata = {}, tags = [] }: RunnableConfig) {
-  const ids = Object.entries(configurable).filter(([name]) => APPLICATION_ID.test(name));
+  const isId = (name: string) => APPLICATION_ID.test(name) || TENANT.test(name);
+  const ids = Object.entries(configurable).filter(([name]) => isId(name));
   const scalars = [...ids, ...Object.entries(metadata)].flatMap(([name, given]) => {
     const value = withIdAsText(name, given);
     const label = typeof value === "string" ? value.toWellFormed() : value;

@@ -500,7 +500,7 @@ describe("a thread", () => {
       })
       .addEdge(START, "remember")
       .compile({ checkpointer: saver, store: new StatehouseStore(saver.client) });
-    const configurable = { thread_id: "t", tenantId: 3 };
+    const configurable = { thread_id: "t", tenantId: 3, org: "acme" };
     await graph.invoke({ messages: ["a"] }, { ...config, configurable });
 
     const recorded = await inPython(
@@ -509,7 +509,7 @@ describe("a thread", () => {
     (version,) = db.tooling.find_memories(agent_id="store/notes")
     result = [version.users, version.tenants]`,
     );
-    expect(recorded).toEqual([["u217"], ["tenantId=3"]]);
+    expect(recorded).toEqual([["u217"], ["tenantId=3", "org=acme"]]);
   });
 
   test.each([false, true])("leaves history unless eraseOnDelete is set (%s)", async (erases) => {
