@@ -29,6 +29,8 @@ from statehouse.forgetting._customer.request import (
 from statehouse.forgetting._customer.thread_history import ThreadHistory, users_in
 from statehouse.models.memories import MemoryVersion
 
+Owner = Literal["own", "proposed", "other"]
+
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
@@ -41,7 +43,7 @@ class Verdict:
         is_tenant_unknown: Whether it has the customer's id, but perhaps in another tenant.
     """
 
-    owner: Literal["own", "proposed", "other"]
+    owner: Owner
     doubt: str = ""
     others: tuple[User, ...] = ()
     is_tenant_unknown: bool = False
@@ -146,7 +148,7 @@ def _of_memory(customer: Identity, memory: Memory) -> Verdict:
     is_in_own_tenant = customer.own_tenants.intersection(address.folder) - customer.user_ids
     is_tenant_unknown = not is_in_own_tenant and any(each.is_tenant_unknown for each in writers)
     if others:
-        owner = "other" if _is_someone_elses(customer, address, writers) else "proposed"
+        owner: Owner = "other" if _is_someone_elses(customer, address, writers) else "proposed"
         return Verdict(owner, others=others, is_tenant_unknown=is_tenant_unknown)
     if is_tenant_unknown:
         return Verdict("proposed", "its writer may be in another tenant", is_tenant_unknown=True)

@@ -272,7 +272,7 @@ class Planner:
         if not users:
             return True
         possible_ids = set(users.values())
-        if any(WROTE_IN_TENANT in each.marks for each in (self._identity, *erasures)):
+        if WROTE_IN_TENANT in self._identity.marks.union(*(each.marks for each in erasures)):
             possible_ids.clear()  # Their threads are gone, and those with the id are a namesake's.
         for name in self._request.memories:
             labels = store_layout.parse_namespace(name)
