@@ -41,7 +41,11 @@ class Page:
         if tick:
             fields[tick] = form.boxes[tick]
         body = urlencode(fields | typed).encode()
-        return Page(self._browser, self._browser.get(form.action, body, origin=self._browser.base))
+        response = self._browser.get(form.action, body, origin=self._browser.base)
+        if response.status == 307:
+            location = response.headers["location"]
+            response = self._browser.get(location, body, origin=self._browser.base)
+        return Page(self._browser, response)
 
 
 class Form:

@@ -7,6 +7,8 @@ commit at which its page was read (`shown_at`), and its commit uses that point i
   was, and the erasure of a key covers the versions up to there. So a busy bot cannot block them.
 - It is *conditional* on it. The node rejects the commit if what it changes was written since, and
   `submit` hands the page a `Draft` that is outdated, to be shown beside the new plan.
+
+That covers what others write after a preview. `confirmations.py` covers what the person changes.
 """
 
 import asyncio
@@ -14,7 +16,6 @@ import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from hashlib import sha256
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
@@ -29,6 +30,7 @@ from statehouse import (
     StatehouseError,
 )
 from statehouse._values import codec
+from statehouse.console.confirmations import OtherSubjectError
 from statehouse.console.formatting import number_in
 from statehouse.console.request_context import RequestContext
 from statehouse.errors import Conflict, PointOutOfRangeError
@@ -56,12 +58,14 @@ class Draft:
         error: Why nothing was written, or "" if only a preview was asked for.
         is_outdated: Whether that is because something has changed since the page was read.
         conflicts: The conditions that have failed then, if the node has rejected a commit.
+        was_reset: Whether its choices were dropped, because they were about something else.
     """
 
     form: Form = field(default_factory=dict)
     error: str = ""
     is_outdated: bool = False
     conflicts: tuple[Conflict, ...] = ()
+    was_reset: bool = False
 
     @property
     def status(self) -> int:
@@ -85,6 +89,9 @@ async def submit(
     try:
         form = await read_form(context)
         return await apply(context, form) or Draft(form)
+    except OtherSubjectError as rejection:
+        attribution = {name: form[name] for name in ("reason", "actor") if name in form}
+        return Draft(attribution, "" if "preview" in form else str(rejection), was_reset=True)
     except ConflictError as rejection:
         return Draft(form, str(rejection), is_outdated=True, conflicts=rejection.conflicts)
     except StatehouseError as rejection:
@@ -150,11 +157,6 @@ def json_in(form: Form, name: str, kind: type[T]) -> T | None:
         raise InvalidRequestError("the form cannot be read; open it again") from None
 
 
-def digest(shown: object) -> str:
-    """Return a short text by which a form can say what it showed."""
-    return sha256(repr(shown).encode(errors="surrogatepass")).hexdigest()
-
-
 async def read_form(context: RequestContext, fields_max: int = FIELDS_MAX) -> dict[str, str]:
     """Like `read_fields`, for a form that writes, which a read-only console rejects."""
     if context.console.read_only:
@@ -164,6 +166,8 @@ async def read_form(context: RequestContext, fields_max: int = FIELDS_MAX) -> di
 
 async def read_fields(context: RequestContext, fields_max: int = FIELDS_MAX) -> dict[str, str]:
     """Parse the form. Raises InvalidRequestError if it is invalid."""
+    if hasattr(context.request.state, "form"):  # A body can be read only once.
+        return dict(context.request.state.form)
     body = bytearray()
     async for chunk in context.request.stream():
         body += chunk

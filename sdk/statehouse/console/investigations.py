@@ -62,12 +62,16 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """A plan that a page has shown, and what it was made from."""
+    """A plan that a page has shown, and what it was made from.
+
+    `earlier` is the plan of the form that asked for this one. A reload sends that form again.
+    """
 
     plan: RepairPlan
     trace: Trace
     replacement: str | None
     statement: str | None
+    earlier: RepairPlan | None = None
 
 
 @dataclass(slots=True)

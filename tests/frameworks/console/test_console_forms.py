@@ -70,7 +70,7 @@ def client(url):
 def visit(browser, client):
     def visit(path, **query):
         if "?" not in path:
-            path += "?" + urlencode(query | {"ns": client.namespace})
+            path += "?" + urlencode(query | {"ns": client.namespace}, doseq=True)
         return Page(browser, browser.get(path))
 
     return visit
@@ -80,7 +80,7 @@ class Bot:
     def __init__(self, client):
         self.saver, self.store = StatehouseSaver(client), StatehouseStore(client)
 
-    def say(self, thread, user, text, remember="", during=lambda: None):
+    def say(self, thread, user, text, remember="", during=lambda: None, **metadata):
         def answer(_, store):
             during()
             if remember:
@@ -89,7 +89,7 @@ class Bot:
             return {"messages": [("ai", policy.value["text"] if policy else "Noted.")]}
 
         builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
-        config = {"configurable": {"thread_id": thread, "user_id": user}}
+        config = {"configurable": {"thread_id": thread, "user_id": user}, "metadata": metadata}
         graph = builder.compile(self.saver, store=self.store)
         graph.invoke({"messages": [text]}, config, durability="sync")
 
@@ -432,9 +432,9 @@ def test_an_edit_of_a_memory_that_is_gone_keeps_the_text(visit, bot):
 @pytest.mark.parametrize("decision", ["erase", "keep"])
 def test_a_decision_covers_only_the_items_that_it_listed(visit, bot, decision):
     bot.say("t", "u1", "an invoice", remember="invoice")
-    form = visit("/forget", where="user_id=u1").submit(pick=decision, preview="1")
+    form = visit("/forget", where="user_id=u1").submit(pick=decision, checks=EMAIL, preview="1")
     bot.remember("health", "later")
-    result = form.submit(checks=EMAIL)
+    result = form.submit()
     assert re.search("Not complete .* Undecided memory memories/u1/health", result.text)
     assert (bot.recall("health"), bool(bot.recall("invoice"))) == ("later", decision == "keep")
     again = result.submit(having="preview", preview="1").form()
@@ -487,38 +487,82 @@ def test_own_keys_are_erased_only_where_they_were_listed(visit, client, bot, upd
 
 def test_a_folder_keeps_a_later_memory_and_is_never_complete(visit, bot):
     bot.store.put(("kb", "drafts"), "old", {})
-    form = visit("/forget", memories="kb/drafts")
+    form = visit("/forget", memories="kb/drafts").submit(checks=EMAIL, preview="1")
     bot.store.put(("kb", "drafts"), "new", {})
-    result = form.submit(checks=EMAIL)
+    result = form.submit()
     assert "Written after the preview" in result.text
     assert [item.key for item in bot.store.search(("kb",))] == ["new"]
     result = result.submit(having="preview", preview="1").submit()
     assert ("Folder erased" in result.text, "Complete" in result.text) == (True, False)
 
 
-@pytest.mark.parametrize(
-    ("decision", "outcome"),
-    [("", "Not complete"), ("keep", "Folder erased"), ("erase", "Complete")],
-)
-def test_a_users_folder_proposes_their_threads(visit, bot, decision, outcome):
-    bot.say("wrote", "u1", "hello", remember="home")
-    bot.say("silent", "u1", "hello")
-    bot.say("other", "u2", "hello")
+@pytest.mark.parametrize("tenant_name", ["tenant", "team_id"])
+def test_erase_on_a_folder_erases_only_that_folder(visit, bot, tenant_name):
+    bot.say("wrote", "u1", "hello", remember="home", **{tenant_name: "red"})
+    bot.say("namesake", "u1", "hello", **{tenant_name: "blue"})
     form = visit(link_in(visit("/memories", **{"in": "memories/u1"}).html, "Erase"))
-    assert outcome in form.submit(pick=decision, checks=EMAIL).text
+    assert (form.status, form.form().radios) == (200, [])
+    assert "Threads are not included" in form.text
+    assert "Name the customer" in visit(link_in(form.html, ">Forget<")).text
+    assert re.search("Folder erased .* Threads are not included", form.submit().text)
     assert bot.recall("home") is None
-    left = [thread for thread in ("wrote", "silent", "other") if bot.conversation(thread)]
-    assert left == (["other"] if decision == "erase" else ["wrote", "silent", "other"])
+    assert all(map(bot.conversation, ("wrote", "namesake")))
 
 
-def test_a_users_folder_marks_a_shared_thread_in_its_first_preview(visit, bot):
-    bot.say("own", "u1", "hello", remember="home")
-    for user in ("u1", "u2"):
-        bot.say("family", user, "hello")
-    form = visit(link_in(visit("/memories", **{"in": "memories/u1"}).html, "Erase"))
-    assert "thread family shared" in form.text
-    assert "Complete" in form.submit(pick="erase", checks=EMAIL).text
-    assert not bot.conversation("own") + bot.conversation("family")
+@pytest.mark.parametrize("button", [{}, {"preview": "1"}])
+@pytest.mark.parametrize("tenant_name", ["tenant", "team_id"])
+def test_choices_never_carry_over_to_another_tenant(visit, bot, tenant_name, button):
+    for tenant in ("acme", "globex"):
+        bot.say(tenant, "u1", "hello", **{tenant_name: tenant})
+    bot.remember("home", "Oslo")
+    form = visit("/forget", where=["user_id=u1", f"{tenant_name}=acme"])
+    form = form.submit(pick="erase", checks=EMAIL, preview="1")
+    assert form.form().fields["decision-0"] == "erase"
+
+    form = form.submit(**{"select-tenant-0": f" {tenant_name} = globex "}, **button)
+    fields = form.form().fields
+    assert (form.status, "were cleared" in form.text) == (200 if button else 409, True)
+    assert (fields["checks"], fields["confirmed"]) == ("", '["globex"]')
+    assert ("decision-0" in fields, fields["reason"]) == (False, "ticket 4711")
+    assert all(map(bot.conversation, ("acme", "globex")))
+    form.submit()
+    assert [bool(bot.conversation(tenant)) for tenant in ("acme", "globex")] == [True, False]
+    assert bot.recall("home") == "Oslo"
+
+
+@pytest.mark.parametrize("typed", [{"checks": EMAIL}, {"select-memories-new": "kb"}])
+def test_a_changed_request_for_one_customer_is_previewed_with_its_choices(visit, bot, typed):
+    bot.say("t", "u1", "hello", remember="home")
+    bot.store.put(("kb",), "draft", {})
+    form = visit("/forget", where="user_id=u1").submit(pick="erase", **typed)
+    assert (form.status, "erase" in form.form().fields.values()) == (409, True)
+    assert bot.conversation("t")
+    form.submit()
+    assert (bot.conversation("t"), bot.recall("home")) == ("", None)
+
+
+def test_a_tenant_that_no_field_can_hold_is_still_erased(visit, bot):
+    bot.say("t", "u1", "hello", tenant=" acme\r")
+    form = visit("/forget", where=["user_id=u1", "tenant= acme\r"])
+    form.submit(**{"select-tenant-0": "tenant= acme"})
+    assert not bot.conversation("t")
+
+
+@pytest.mark.parametrize("path", ["/change?do=restore&at=1&id={}", "/merge?source=fork&target={}"])
+def test_a_form_confirms_nothing_at_another_address(browser, visit, client, path):
+    at = client.put("first", "k", "old")
+    client.fork("first", "second")
+    client.fork("second", "fork")
+    for agent in ("first", "second"):
+        client.put(agent, "k", "new")
+    client.put("fork", "added", 1)
+    address = path.replace("at=1", f"at={at}") + f"&ns={client.namespace}"
+    fields = visit(address.format("first")).form().fields | {"reason": "ticket 4711"}
+    head = client.head().commit_ts
+    assert (
+        "differ from what was previewed" in submit(browser, address.format("second"), **fields).text
+    )
+    assert_nothing_written(client, after=head)
 
 
 @pytest.mark.parametrize("mistake", [{"reason": EMAIL}, {"checks": f"{EMAIL}\n7"}])
@@ -535,9 +579,9 @@ def test_forget_keeps_its_decisions_after_an_error(visit, bot, mistake):
 
 def test_forget_stops_a_turn_that_began_after_its_preview(visit, bot):
     bot.say("t", "u1", EMAIL)
-    form = visit("/forget", where="user_id=u1")
+    form = visit("/forget", where="user_id=u1").submit(checks=EMAIL, preview="1")
     with bot.in_a_turn("t", "u1", "hello") as turn:
-        assert "Complete" in form.submit(checks=EMAIL).text
+        assert "Complete" in form.submit().text
     assert (type(turn.exception()), bot.conversation("t")) == (ThreadDeletedError, "")
 
 
@@ -580,6 +624,27 @@ def test_the_repair_of_a_trace_leaves_a_later_write(visit, bot, post, trace):
     bot.store.put(("faq",), "returns", LATER)
     assert "written meanwhile" in finished(visit, form.submit()).text
     assert bot.store.get(("faq",), "returns").value == LATER
+
+
+@pytest.mark.parametrize("field", ["replacement", "statement"])
+def test_a_right_text_that_was_not_previewed_is_previewed_first(visit, bot, post, trace, field):
+    right = {"replacement": "14 days", "statement": "Returns take 14 days."}[field]
+    form = post(trace[1]).submit(**{field: right})
+    assert (form.status, "differ from what was previewed" in form.text) == (409, True)
+    assert "90 days" in bot.store.get(("faq",), "returns").value["text"]
+    finished(visit, form.submit())
+    assert bot.store.get(("faq",), "returns").value == {"text": "Returns take 14 days."}
+
+
+def test_a_reload_keeps_the_choices_of_a_repair_or_says_that_it_cannot(post, trace):
+    first = post(trace[1], replacement="30 days")
+    edit = {"edit-0-0": "Ask us.", "preview": "1"}
+    for _ in range(3):
+        again = first.submit(**edit)
+        assert (again.status, again.form().fields["edit-0-0"]) == (200, "Ask us.")
+    assert "Any later ones were reset" in again.text
+    assert "earlier one were reset" in post(trace[1], replacement="30 days").text
+    assert "earlier one were reset" in first.submit(**edit).text
 
 
 @row("/trace/repair", "revert")

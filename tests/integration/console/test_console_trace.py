@@ -81,9 +81,15 @@ def decided(browser, page, button, text):
     return finished(browser, submit(browser, form, **{button: question_id}))
 
 
+def sent_by(preview):
+    """Return the hidden fields of a repair's preview, and its right texts."""
+    texts = re.findall(r'<input name="(replacement|statement)" value="([^"]*)"', preview)
+    return fields_in(preview) | {name: html.unescape(text) for name, text in texts}
+
+
 def choices_in(page):
     checked = re.findall(r'name="(action-\d+)" value="(\w+)" checked', page)
-    return fields_in(page) | dict(checked)
+    return sent_by(page) | dict(checked)
 
 
 def repaired(browser, page):
@@ -141,7 +147,7 @@ def test_a_store_in_another_namespace_is_searched_and_a_used_form_is_refused(bro
     assert "1 thread without a user was told it" in text_of(page)
     repair = action_of(page, "Repair…")
 
-    skipping = fields_in(submit(browser, repair, replacement=RIGHT_TEXT).text)
+    skipping = sent_by(submit(browser, repair, replacement=RIGHT_TEXT).text)
     page = text_of(finished(browser, submit(browser, repair, **skipping)))
     assert "Nothing was changed A search still finds the text in 1 memory" in page
 
@@ -335,7 +341,7 @@ def test_the_preview_shows_each_change_in_a_long_memory_and_takes_edits(browser,
 
     assert f">{filler}Has a cat. Lives in Oslo.</textarea>" in preview
     rewritten = f"{filler}Has a cat and a kettle. Lives in Oslo."
-    form = fields_in(preview) | {"action-0": "replace", "edit-0-0": rewritten}
+    form = sent_by(preview) | {"action-0": "replace", "edit-0-0": rewritten}
     assert f">{rewritten}</textarea>" in submit(browser, repair, **form, reason="").text
     for _ in range(2):
         assert "Repaired 1 memory" in finished(browser, submit(browser, repair, **form))

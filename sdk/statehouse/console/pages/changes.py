@@ -174,7 +174,7 @@ class Change:
 
     title: str
     button: str
-    run: Callable[[RequestContext, Form, dict[str, Any]], Awaitable[Response]]
+    run: Callable[[RequestContext, Form, dict[str, Any]], Awaitable[Response | None]]
     note: str
     name: str = ""
     """The label of the form's name field, or "" if it has none."""
@@ -278,7 +278,7 @@ async def show(context: RequestContext) -> Response:
     if context.request.method == "GET" and context.number("at"):
         (await open_view(context.client, context.namespace)).point(context.number("at"))
 
-    async def apply(context: RequestContext, form: Form) -> Response:
+    async def apply(context: RequestContext, form: Form) -> Response | None:
         return await change.run(context, form, forms.metadata(context, form))
 
     draft = await forms.submit(context, apply)

@@ -90,9 +90,14 @@ def decided(request: Request, form: Form) -> Request:
         erase=frozenset(to_erase),
         erase_shared={name: why for name, why in to_erase.items() if why},
         keep=frozenset(name for (name, _), decision in decisions.items() if decision == "keep"),
-        checks=tuple(filter(None, map(str.strip, form.get("checks", "").splitlines()))),
+        checks=checks_in(form),
         accept=parse_acceptances(f"{kind}={form.get(f'count-{kind}', '')}" for kind in accepted),
     )
+
+
+def checks_in(form: Form) -> tuple[str, ...]:
+    """Return the texts that a form asks to search for."""
+    return tuple(filter(None, map(str.strip, form.get("checks", "").splitlines())))
 
 
 def confirmed(request: Request, form: Form) -> set[str]:

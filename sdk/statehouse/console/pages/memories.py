@@ -7,6 +7,7 @@ from starlette.responses import Response
 
 from statehouse import ConflictError, InvalidRequestError, NotFoundError, StateResult
 from statehouse.console import formatting, forms, totals
+from statehouse.console.confirmations import Asked
 from statehouse.console.forms import Form
 from statehouse.console.queries import PREVIEW_BYTES
 from statehouse.console.request_context import RequestContext
@@ -33,7 +34,10 @@ async def show(context: RequestContext) -> Response:
     )
     await context.permissions.load(view.client, [listing.agent_id])
 
+    whole = listing
+
     async def length_up_to(limit: int) -> int:
+        nonlocal whole
         whole = await browsing.browse(
             view.client, labels, limit=limit, prefix=prefix, preview_bytes=0
         )
@@ -42,7 +46,15 @@ async def show(context: RequestContext) -> Response:
     total = totals.Total(len(listing.namespaces) + len(listing.items))
     if listing.next or context.text("after"):
         total = await totals.count(context, length_up_to)
-    return context.page("memories.html", labels=labels, listing=listing, prefix=prefix, total=total)
+    return context.page(
+        "memories.html",
+        folder_count=len(whole.namespaces),
+        labels=labels,
+        listing=listing,
+        memory_count=len(whole.items),
+        prefix=prefix,
+        total=total,
+    )
 
 
 async def repair(context: RequestContext) -> Response:
@@ -68,9 +80,10 @@ async def repair(context: RequestContext) -> Response:
         action=action,
         draft=draft,
         is_editable="value" in form or _is_editable(plan, value),
+        is_previewed=is_previewed,
         opened=await _opened(context, form) if draft.is_outdated else None,
         plan=plan,
-        previewed=_digest(value) if is_previewed else "",
+        previewed=_asked(context, value),
         started_from=_started_from(context, form) or plan.current.version,
         value=value,
     )
@@ -81,7 +94,7 @@ async def _apply(context: RequestContext, form: Form) -> Response | None:
     version, served_at = forms.shown_version(form), forms.shown_at(form)
     if plan.current.version != version or plan.current.commit_ts > served_at:
         raise ConflictError(_OUTDATED)
-    if context.text("do") == "edit" and form.get("previewed") != _digest(form["value"]):
+    if not _asked(context, form.get("value", "")).is_confirmed_by(form):
         return None
     with forms.conflict_reported_as(_OUTDATED):
         commit_ts = await editing.commit(
@@ -132,5 +145,5 @@ def _is_editable(plan: editing.Repair, text: str) -> bool:
     return not isinstance(plan.current.value, bytes) and len(text) <= formatting.TEXT_LENGTH_MAX
 
 
-def _digest(text: str) -> str:
-    return forms.digest(text.replace("\r\n", "\n").strip())
+def _asked(context: RequestContext, value: str) -> Asked:
+    return Asked.of(context, value if context.text("do") == "edit" else "")

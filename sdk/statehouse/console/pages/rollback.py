@@ -8,6 +8,7 @@ from starlette.responses import Response
 from statehouse import ConflictError, InvalidRequestError, TooLargeError
 from statehouse._toolkit.approved import check_rollback
 from statehouse.console import forms
+from statehouse.console.confirmations import Asked
 from statehouse.console.forms import Draft, Form
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._threads.existence import require_agent
@@ -43,6 +44,7 @@ async def preview(context: RequestContext, draft: Draft) -> dict[str, Any]:
             "changes": plan.changes[: forms.ROWS_SHOWN],
             "expired": plan.expired,
             "busy_keys": await _busy_keys(context, draft, plan.keys) if draft.form else [],
+            "previewed": Asked.of(context),
             "served_at": plan.as_of,
         }
 
@@ -64,11 +66,14 @@ def _left_out(form: Form) -> list[str]:
     return forms.json_in(form, "leave", list[str]) or []
 
 
-async def apply(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
+async def apply(context: RequestContext, form: Form, options: dict[str, Any]) -> Response | None:
     """Write the keys that the form listed, unless one of them has been written since."""
     client, agent_id = context.client, context.text("id")
     at = required_commit_ts(context)
-    plan = await client.tooling.plan_rollback(agent_id, at, as_of=forms.shown_at(form))
+    shown_at = forms.shown_at(form)
+    if not Asked.of(context).is_confirmed_by(form):
+        return None
+    plan = await client.tooling.plan_rollback(agent_id, at, as_of=shown_at)
     if left_out := set(_left_out(form)):
         await client.ownerships.check(agent_id, sorted(left_out))
         plan = replace(plan, changes=tuple(row for row in plan.changes if row.key not in left_out))

@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from statehouse import InvalidRequestError, StatehouseError, provenance
 from statehouse.console import formatting
+from statehouse.console.confirmations import FIELDS_CHANGED, Asked
 from statehouse.console.forms import FORM_BYTES_MAX, Form, metadata, read_form
 from statehouse.console.investigations import Investigation, Preview, Repair
 from statehouse.console.pages import trace as trace_page
@@ -17,6 +18,7 @@ from statehouse.provenance._repair.repair import Action
 
 ACTIONS: Final = ("", "check", "csv", "revert")
 """The values of the parameter `do`. Without one, the form previews or applies a repair."""
+_PREVIEW_BUTTONS: Final = ("preview", "uncertain", "reject")
 _FIELDS_MAX: Final = 100_000
 _EDITABLE_BYTES_MAX: Final = FORM_BYTES_MAX // 4
 """Texts beyond this total are only shown. Encoding a form can triple their size."""
@@ -57,16 +59,19 @@ async def _preview_or_apply(
     context: RequestContext, investigation: Investigation, form: dict[str, str]
 ) -> Response:
     shown, error = investigation.preview, ""
-    plan = None
-    is_current = shown is not None and form.get("plan") == shown.plan.id
-    is_rejecting = is_current and "reject" in form
-    if shown and is_rejecting:
-        if form["reject"] in shown.plan.guesses:
-            await investigation.decide(context.client, form["reject"], {form["reject"]: False})
-            error = investigation.verdict_error
-    elif shown and is_current and "previews" not in form:
+    replacement = form.get("replacement", "").strip() or None
+    statement = form.get("statement", "").strip() or None
+    plan, form_plan = None, _plan_of(form, shown)
+    is_current = shown is not None and form_plan is shown.plan
+    is_confirming = "plan" in form and form.keys().isdisjoint(_PREVIEW_BUTTONS)
+    if shown and is_current and form.get("reject") in shown.plan.guesses:
+        await investigation.decide(context.client, form["reject"], {form["reject"]: False})
+        error = investigation.verdict_error
+    elif shown and is_current and is_confirming:
         try:
-            if await _apply(context, investigation, shown, form):
+            if not _asked(context, replacement, statement).was_previewed_in(form):
+                error = f"{FIELDS_CHANGED.capitalize()}."
+            elif await _apply(context, investigation, shown, form):
                 return trace_page.redirect(context, investigation)
         except StatehouseError as rejection:
             # The same preview is shown again, with the user's choices and edits.
@@ -79,10 +84,8 @@ async def _preview_or_apply(
     if not is_same_trace:
         plan = None  # Something in it may have been erased.
     if plan is None:
-        if "plan" in form and not (is_rejecting or (is_current and "previews" in form)):
+        if is_confirming:
             error = error or "That preview is out of date, so nothing was written. Check this one."
-        replacement = form.get("replacement", "").strip() or None
-        statement = form.get("statement", "").strip() or None
         try:
             plan = await investigation.worker.run(
                 provenance.plan_repair(
@@ -91,24 +94,26 @@ async def _preview_or_apply(
             )
             if "uncertain" in form:
                 plan = plan.choose({"uncertain": "replace"})
-            investigation.preview = Preview(plan, trace, replacement, statement)
+            investigation.preview = Preview(plan, trace, replacement, statement, earlier=form_plan)
         except StatehouseError as rejection:
             error = str(rejection)
             plan = shown.plan if shown and is_current and is_same_trace else None
 
-    entered = form if plan and form.get("plan") == plan.id else {}
-    if shown and plan and is_current and plan is not shown.plan:
-        entered, lost = _carried_over(form, shown.plan, plan)
-        if lost and not error:
-            error = f"This has changed the preview of {', '.join(lost)}. Enter your edit again."
+    entered = form if plan is form_plan else {}
+    if form_plan and plan and plan is not form_plan:
+        entered, lost = _carried_over(form, form_plan, plan)
+        if lost:
+            error += f" This has changed the preview of {', '.join(lost)}. Enter your edit again."
+    preview = investigation.preview
     variables = {
         "distinct_changes": plan.distinct_changes if plan else (),
         "editable": _editable(plan) if plan else set(),
         "entered": entered,
-        "error": error,
+        "error": error.strip(),
         "form": form,
+        "notice": "" if is_current else _reset_notice(investigation, shown, form),
         "plan": plan,
-        "preview": investigation.preview,
+        "previewed": preview and _asked(context, preview.replacement, preview.statement),
         "skip_field": _skip_field,
         "trace": trace,
         "writable": await trace_page.writable(context, plan.changes if plan else ()),
@@ -118,6 +123,26 @@ async def _preview_or_apply(
         status=409 if error else 200,
         **trace_page.common(context, investigation) | variables,
     )
+
+
+def _asked(context: RequestContext, replacement: str | None, statement: str | None) -> Asked:
+    return Asked.of(context, replacement or "", statement or "")
+
+
+def _plan_of(form: Form, shown: Preview | None) -> RepairPlan | None:
+    """Return the plan that a form's choices are about, if it is still known."""
+    plans = (shown.plan, shown.earlier) if shown else ()
+    return next((plan for plan in plans if plan and plan.id == form.get("plan")), None)
+
+
+def _reset_notice(investigation: Investigation, shown: Preview | None, form: Form) -> str:
+    """Say which choices are lost, given a form that is not about the latest preview."""
+    if _plan_of(form, shown):
+        return "This has the choices and edits that you last sent. Any later ones were reset."
+    replaces_open_preview = shown is not None and shown.plan.id not in investigation.repairs
+    if "plan" in form or replaces_open_preview:
+        return "This is a new preview. Any choices and edits in an earlier one were reset."
+    return ""
 
 
 async def _apply(

@@ -24,23 +24,13 @@ document.addEventListener("click", (event) => {
   open(link.getAttribute("href"), "_blank", "noopener");
 });
 
-// -- A change to what a form selects previews that form at the new address, and so keeps its input.
-document.addEventListener("submit", (event) => {
-  const selection = event.target;
-  const preview = document.querySelector("form[data-unsaved] button[name=preview]");
-  if (!selection.matches("[data-selection]") || !preview) return;
+// -- Enter in the reason confirms. It would otherwise press the form's first button, which may only preview.
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "Enter" || event.isComposing || !event.target.matches("[name=reason], [name=actor]")) return;
+  const button = event.target.form.querySelector(":scope:has(button[name=preview]) button.strong");
+  if (!button) return;
   event.preventDefault();
-  preview.formAction = `${selection.action}?${new URLSearchParams(new FormData(selection))}`;
-  preview.click();
-  preview.removeAttribute("formaction");
-});
-
-// -- A new preview of a repair takes the choices, edits and reason of the present one along.
-document.querySelector(".right-texts")?.addEventListener("formdata", ({ formData }) => {
-  const choices = document.querySelector("form.choices");
-  if (!choices) return;
-  formData.set("previews", "1");  // otherwise these fields would apply the repair
-  for (const [name, value] of new FormData(choices)) if (!formData.has(name)) formData.append(name, value);
+  button.click();
 });
 
 // -- A pasted id often has spaces around it. A field that the page filled in keeps its exact name.
