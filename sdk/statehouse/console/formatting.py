@@ -37,6 +37,7 @@ KEYS_SHOWN: Final = 40
 MESSAGES_SHOWN: Final = 50
 """Maximum number of messages shown for one step."""
 HUE_COUNT: Final = 8
+_UNSEEN_SPACE: Final = re.compile(r"(?<![^/ ]) | (?![^/ ])")
 _INVISIBLE_CHARACTERS: Final = re.compile(
     "[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]"
 )
@@ -58,6 +59,11 @@ def visible(html: str) -> str:
 def visible_text(text: str) -> str:
     """Return a text as a page shows it, with its invisible characters escaped."""
     return _INVISIBLE_CHARACTERS.sub(_escape_character, text)
+
+
+def with_visible_spaces(name: str) -> str:
+    """Percent-encode the spaces in a memory's or folder's name that a page would not show."""
+    return _UNSEEN_SPACE.sub("%20", name)
 
 
 def _escape_character(match: re.Match[str]) -> str:

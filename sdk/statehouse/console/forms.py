@@ -90,7 +90,7 @@ async def submit(
         form = await read_form(context)
         return await apply(context, form) or Draft(form)
     except OtherSubjectError as rejection:
-        attribution = {name: form[name] for name in ("reason", "actor") if name in form}
+        attribution = {name: text for name, text in form.items() if name in ("reason", "actor")}
         return Draft(attribution, "" if "preview" in form else str(rejection), was_reset=True)
     except ConflictError as rejection:
         return Draft(form, str(rejection), is_outdated=True, conflicts=rejection.conflicts)

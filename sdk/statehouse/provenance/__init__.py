@@ -5,6 +5,7 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 you pass.
 """
 
+from statehouse.conversations.customers import CustomerId
 from statehouse.memories.committing import RepairResult
 from statehouse.provenance._repair.remaining import Remaining, RemainingThread, find_remaining
 from statehouse.provenance._repair.repair import (
@@ -48,6 +49,7 @@ __all__ = [
     "Copy",
     "Counts",
     "Customer",
+    "CustomerId",
     "DistinctChange",
     "Gap",
     "Judge",

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from statehouse._shared import suggestions
 from statehouse._values.formatting import counted
+from statehouse.conversations.customers import CustomerId
 from statehouse.conversations.model import Message, ToolCall
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
@@ -59,6 +60,7 @@ _CSV_COLUMNS: Final = (
     "appeared_at",
     "appeared_in",
     "unconfirmed_answers",
+    "tenant",
 )
 _FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
@@ -150,6 +152,7 @@ class TextOrigin(Model):
             sentences count as `unchecked`, so it is `unknown` until a person has decided them.
         call: If `message` is a tool's result, the call with its arguments, if that is stored.
         login: For a write outside any thread, its authenticated user, if it has one.
+        customer_ids: Its `users`, each with their tenant.
     """
 
     kind: OriginKind
@@ -167,6 +170,7 @@ class TextOrigin(Model):
     is_guess: bool = False
     call: ToolCall | None = None
     login: str = ""
+    customer_ids: tuple[CustomerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +186,7 @@ class Answer(Model):
         is_guess: Whether only a judge says that it states the claim.
         is_abandoned: Whether it is on a branch that the thread has left, as after an edit or a
             regeneration. The user still got it.
+        customer_id: Its `user` with their tenant, or None if that user is unknown.
     """
 
     text: str
@@ -191,6 +196,7 @@ class Answer(Model):
     tool: str = ""
     is_guess: bool = False
     is_abandoned: bool = False
+    customer_id: CustomerId | None = None
 
 
 def time_order(time: datetime | None) -> datetime:
@@ -226,6 +232,7 @@ class AffectedThread(Model):
         unconfirmed_answers: The answers that only a search found. They have the same words, but
             may mean something else.
         is_erased: Whether an erasure has left none of its messages.
+        customer_ids: Its `users`, each with their tenant.
     """
 
     namespace: str
@@ -240,25 +247,28 @@ class AffectedThread(Model):
     is_uncertain: bool
     unconfirmed_answers: tuple[Answer, ...] = ()
     is_erased: bool = False
+    customer_ids: tuple[CustomerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Customer:
-    """A user whose threads the text reached. Each thread without a user is listed on its own.
+    """A tenant's user whose threads the text reached. A thread without a user is listed alone.
 
     Attributes:
-        user: The user's id, or empty.
+        user: The user's id, or empty. Customers of different tenants may have the same.
         exposure: The first of `told`, `same_words`, `unknown`, `waiting` and `read` that one of the
             threads has.
         threads: The threads, each with only the answers to this user. One in which only someone
             else was told is `unknown`: the application may show its users each other's turns.
         first_appearance: Their first entry in the trace's `timeline`, if they have one.
+        customer_id: The `user` with their tenant, or None.
     """
 
     user: str
     exposure: Exposure
     threads: tuple[AffectedThread, ...]
     first_appearance: Appearance | None = None
+    customer_id: CustomerId | None = None
 
     @property
     def answers(self) -> tuple[Answer, ...]:
@@ -299,7 +309,8 @@ class Customer:
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a JSON-compatible dict, with the agent id of each thread."""
         threads = [thread.agent_id for thread in self.threads]
-        return {"user": self.user, "exposure": self.exposure, "threads": threads}
+        names = {"user": self.user, "customer_id": as_json(self.customer_id)}
+        return names | {"exposure": self.exposure, "threads": threads}
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,6 +369,7 @@ class Appearance(Model):
         may_be_older: Whether `time` is only the latest possible. The source keeps just the last
             update of a memory, and may have pruned the checkpoint that added a message.
         is_guess: Whether only a judge says that it states the claim.
+        customer_id: Its `user` with their tenant, or None.
     """
 
     kind: AppearanceKind
@@ -367,6 +379,7 @@ class Appearance(Model):
     time: datetime | None
     may_be_older: bool
     is_guess: bool
+    customer_id: CustomerId | None = None
 
     @property
     def is_answer(self) -> bool:
@@ -679,10 +692,10 @@ class Trace(Model):
         """Whether all findings are from imported history, so that the `timeline` shows them all."""
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
-        told = {(item.place.agent_id, item.user) for item in self.timeline if item.is_answer}
+        told = {(item.place.agent_id, item.customer_id) for item in self.timeline if item.is_answer}
         for thread in self.threads:
             answers = (*thread.answers, *thread.unconfirmed_answers)
-            told_later = any((thread.agent_id, item.user) not in told for item in answers)
+            told_later = any((thread.agent_id, item.customer_id) not in told for item in answers)
             if thread.read or told_later:
                 return False
         return bool(self.timeline)
@@ -715,12 +728,12 @@ class Trace(Model):
 
     @property
     def customers(self) -> tuple[Customer, ...]:
-        """The threads by user: those who were told first, and threads without a user last.
+        """The threads by customer: those who were told first, and threads without a user last.
 
         With a `timeline`, they are ordered by when they were told, or else by when the text first
         appears in their threads.
         """
-        threads_by_user: dict[str, list[AffectedThread]] = {}
+        threads_by_user: dict[CustomerId, list[AffectedThread]] = {}
         without_user: dict[str, list[AffectedThread]] = {}
         for thread in self.threads:
             users = self._users_of(thread)
@@ -735,7 +748,7 @@ class Trace(Model):
         for user in sorted(threads_by_user):
             customers.append(_customer(user, threads_by_user[user]))
         for threads in without_user.values():
-            customers.append(_customer("", threads))
+            customers.append(_customer(None, threads))
         # The sort is stable, so each exposure keeps the order from above.
         customers.sort(key=lambda customer: _EXPOSURES.index(customer.exposure))
         if self.timeline:
@@ -750,32 +763,34 @@ class Trace(Model):
             own = []
             for thread in customer.threads:
                 in_thread = by_thread.get((thread.namespace, thread.agent_id), [])
-                own += [item for item in in_thread if item.user in (customer.user, "")]
+                own += [
+                    item for item in in_thread if item.customer_id in (customer.customer_id, None)
+                ]
             first = min(own, key=lambda item: time_order(item.time), default=None)
             yield replace(customer, first_appearance=first)
 
-    def _users_of(self, thread: AffectedThread) -> set[str]:
+    def _users_of(self, thread: AffectedThread) -> set[CustomerId]:
         """Return a thread's users, including earlier ones that the thread no longer lists."""
-        users = set(thread.users)
+        users = set(thread.customer_ids)
         for answer in (*thread.answers, *thread.unconfirmed_answers, *thread.drafts):
-            if answer.user:
-                users.add(answer.user)
+            if answer.customer_id:
+                users.add(answer.customer_id)
         return users | self._origin_users(thread)
 
-    def _origin_users(self, thread: AffectedThread) -> set[str]:
+    def _origin_users(self, thread: AffectedThread) -> set[CustomerId]:
         """Return the users in whose turns of this thread the text first appears."""
-        users: set[str] = set()
+        users: set[CustomerId] = set()
         if thread.is_origin:
             for origin in self.origins:
                 if origin.namespace == thread.namespace and origin.thread == thread.agent_id:
-                    users.update(origin.users)
+                    users.update(origin.customer_ids)
         return users
 
-    def _part_of(self, thread: AffectedThread, user: str) -> AffectedThread:
+    def _part_of(self, thread: AffectedThread, user: CustomerId) -> AffectedThread:
         """Return a shared thread as it concerns one of its users."""
-        answers = tuple(answer for answer in thread.answers if answer.user == user)
-        unconfirmed = tuple(item for item in thread.unconfirmed_answers if item.user == user)
-        drafts = tuple(draft for draft in thread.drafts if draft.user in (user, ""))
+        answers = tuple(answer for answer in thread.answers if answer.customer_id == user)
+        unconfirmed = tuple(item for item in thread.unconfirmed_answers if item.customer_id == user)
+        drafts = tuple(draft for draft in thread.drafts if draft.customer_id in (user, None))
         exposure = thread.exposure
         if exposure == "waiting" and not drafts:
             exposure = "read"
@@ -846,6 +861,7 @@ class Trace(Model):
         """Return one row per customer, with the first answer that contains the text.
 
         If the `exposure` is `same_words`, that answer is unconfirmed.
+        `tenant` is such as `acme`, or `acme/main` with a workspace. It is empty if it is unknown.
         `is_origin` is `unknown` if the text first appears in their turn, but its source is unknown.
         It is empty for a customer on the `timeline`, whose first entry there gives `appeared_at`
         and `appeared_in`. The rows do not show the trace's `gaps`, so pass those on with them.
@@ -860,10 +876,11 @@ class Trace(Model):
         return text.getvalue()
 
 
-def _customer(user: str, threads: list[AffectedThread]) -> Customer:
+def _customer(customer_id: CustomerId | None, threads: list[AffectedThread]) -> Customer:
     exposures = [thread.exposure for thread in threads]
     most_serious = min(exposures, key=_EXPOSURES.index)
-    return Customer(user=user, exposure=most_serious, threads=tuple(threads))
+    user = customer_id.id if customer_id else ""
+    return Customer(user, most_serious, tuple(threads), customer_id=customer_id)
 
 
 def _customer_order(customer: Customer) -> datetime:
@@ -888,6 +905,8 @@ def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
         "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
         "is_guess": str(customer.is_guess).lower(),
     }
+    if customer.customer_id is not None:
+        row["tenant"] = "/".join(value for _, value in customer.customer_id.tenant)
     if appearance is not None:
         row["appeared_in"] = appearance.kind
         if appearance.time is not None and not appearance.may_be_older:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.progress import ignore_progress
+from statehouse.conversations.customers import CustomerId, user_ids
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance._history.gaps import Gaps
@@ -30,18 +31,21 @@ class Reader:
         writes: The memories and other keys that it wrote, or its turn did after the version
             was written, including background work. They may not depend on the version.
         is_erased: Whether all that it wrote to its thread or agent has been erased.
+        customer_ids: Its `users`, each with their tenant.
     """
 
     commit: AgentCommit
     users: tuple[str, ...]
     writes: tuple[MemoryVersion, ...]
     is_erased: bool = False
+    customer_ids: tuple[CustomerId, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Return the commit's fields, and the others, as a JSON-compatible dict."""
         writes = [version.to_dict() for version in self.writes]
         own = {"users": list(self.users), "writes": writes, "is_erased": self.is_erased}
-        return self.commit.to_dict() | own
+        customer_ids = [customer.to_dict() for customer in self.customer_ids]
+        return self.commit.to_dict() | own | {"customer_ids": customer_ids}
 
 
 @for_both_clients
@@ -81,8 +85,9 @@ async def describe_readers(client: AsyncStatehouse, readers: Sequence[AgentCommi
         if reader.read is not None:
             written = [write for write in written if write.commit_ts > reader.read.commit_ts]
         writes = await read_values(client, written)
-        users = await threads.users_of(turn) if turn else ()
-        described.append(Reader(reader, users, tuple(writes), reader.commit_ts in erased_commits))
+        customers = await threads.customers_of(turn) if turn else ()
+        is_erased = reader.commit_ts in erased_commits
+        described.append(Reader(reader, user_ids(customers), tuple(writes), is_erased, customers))
     return described
 
 

@@ -1861,13 +1861,25 @@ export interface components {
         };
         /**
          * Customer
-         * @description A user and their threads, or one thread without a user.
+         * @description A tenant's user and their threads, or one thread without a user.
          */
         Customer: {
+            customer_id: components["schemas"]["CustomerId"] | null;
             /** @enum {unknown} */
             exposure: "read" | "same_words" | "told" | "unknown" | "waiting";
             threads: string[];
             user: string;
+        };
+        /**
+         * CustomerId
+         * @description A user's `id`, the `name` of the metadata that has it, and their `tenant` if it is known.
+         */
+        CustomerId: {
+            id: string;
+            name: string;
+            tenant: {
+                [key: string]: string;
+            };
         };
         /**
          * Sentence
@@ -1943,6 +1955,7 @@ export interface components {
          *     With `may_be_older`, that time is only the latest possible.
          */
         Appearance: {
+            customer_id: components["schemas"]["CustomerId"] | null;
             is_guess: boolean;
             /** @enum {unknown} */
             kind: "answer" | "memory" | "message" | "other" | "same_words" | "tool";
@@ -1964,6 +1977,7 @@ export interface components {
             call: components["schemas"]["ToolCall"] | null;
             commit_ts: number;
             committed_at: string | null;
+            customer_ids: components["schemas"]["CustomerId"][];
             is_guess: boolean;
             /** @enum {unknown} */
             kind: "message" | "model" | "tool" | "unknown" | "write";
@@ -2036,6 +2050,7 @@ export interface components {
         AffectedThread: {
             agent_id: string;
             answers: components["schemas"]["Answer"][];
+            customer_ids: components["schemas"]["CustomerId"][];
             drafts: components["schemas"]["Answer"][];
             /** @enum {unknown} */
             exposure: "read" | "same_words" | "told" | "unknown" | "waiting";
@@ -2058,6 +2073,7 @@ export interface components {
         Answer: {
             commit_ts: number;
             committed_at: string | null;
+            customer_id: components["schemas"]["CustomerId"] | null;
             is_abandoned: boolean;
             is_guess: boolean;
             text: string;

@@ -268,3 +268,31 @@ def test_a_folder_and_a_memory_of_one_name_differ(browser, client):
     page = text_of(get(browser, "/forget?memories=notes/kim"))
     assert "folder notes/kim/ " in page
     assert "memory notes/kim " in page
+
+
+def test_a_folder_has_one_total_on_all_its_pages(browser, client):
+    with client.begin_transaction() as tx:
+        for number in range(130):
+            tx.put("store/many", f":{number}", {})
+        for number in range(110):
+            tx.put("store/many", f"{number}/:note", {})
+    path, totals = "/memories?in=many", []
+    while path:
+        page = get(browser, path)
+        totals.append("110 folders and 130 memories" in text_of(page))
+        path = link_in(page, "Next page")
+    assert totals == [True] * 3
+
+
+def test_names_that_differ_by_a_space_look_different(browser, client):
+    for key in ("kim/:note", " kim/:note"):
+        client.put("store/spaced", key, {"text": key})
+    page = get(browser, "/memories?in=spaced")
+    assert "%20kim / kim /" in text_of(page)
+    assert " kim/:note" in get(browser, link_in(page, "%20kim"))
+
+
+def test_a_memory_has_its_name_in_the_form_that_erases_it(browser, client):
+    client.put("store/memories", "u10/:email", {})
+    page = get(browser, "/change?do=erase&id=store/memories&key=u10/:email")
+    assert "Erase permanently memories/u10/email" in text_of(page)

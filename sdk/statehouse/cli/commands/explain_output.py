@@ -286,7 +286,7 @@ def _memory_line(memory: causes.MemoryLine, *, is_changed: bool) -> str:
     if read.rank:
         notes.append(f"rank {read.rank}")
     if memory.other_users:
-        notes.append(f"from user {', '.join(user.id for user in memory.other_users)}")
+        notes.append(f"from user {', '.join(map(str, memory.other_users))}")
     text = "".join(
         click.style(escape(part), bold=True, underline=True) if is_shared else escape(part)
         for part, is_shared in memory.parts(_TEXT_WIDTH_MAX)

@@ -142,7 +142,7 @@ def _header(reader: provenance.Reader, namespace: str, agent_id: str, own_namesp
     parts = [format_ts(commit.committed_at), f"commit={commit.commit_ts}", f"agent={agent_id}"]
     if namespace != own_namespace:
         parts.append(f"namespace={namespace}")
-    return one_line("  ".join([*parts, *(f"user={user}" for user in reader.users)]))
+    return one_line("  ".join([*parts, *(f"user={user}" for user in reader.customer_ids)]))
 
 
 def _written_text(agent_id: str, keys: Sequence[str]) -> str:

@@ -371,7 +371,7 @@ def _remaining_lines(remaining: provenance.Remaining, trace: provenance.Trace) -
     yield f"a search finds it in {' and '.join(counts)}"
     yield from (f"  {tracing.version_line(version, trace)}" for version in remaining.memories)
     for thread in remaining.threads:
-        parts = [f"thread {thread.thread_id}", *thread.users]
+        parts = [f"thread {thread.thread_id}", *map(str, thread.customer_ids)]
         if not thread.is_traced:
             parts.append("(it may be honest here: read it first)")
         yield "  " + one_line("  ".join(parts))

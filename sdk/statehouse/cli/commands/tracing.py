@@ -282,7 +282,7 @@ def _appearance_line(item: Appearance) -> str:
     if item.kind == "memory":
         parts.append(item.place.name)
     else:
-        parts += [item.user or "(no user)", f"thread={item.place.agent_id}"]
+        parts += [_name(item.customer_id), f"thread={item.place.agent_id}"]
     if item.is_guess:
         parts.append("(guessed)")
     return one_line("  ".join(parts))
@@ -354,7 +354,7 @@ def draft_lines(trace: Trace) -> Iterator[str]:
     yield f"{counted(count, 'waiting draft')} can still be stopped; a repair changes no draft:"
     for thread in trace.threads:
         for draft in thread.drafts:
-            parts = [f"thread={thread.agent_id}", draft.user or "(no user)", f"{draft.tool}:"]
+            parts = [f"thread={thread.agent_id}", _name(draft.customer_id), f"{draft.tool}:"]
             yield f"  {one_line('  '.join(parts))} {excerpt(draft.text, trace)}"
 
 
@@ -384,7 +384,7 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     parts = [f"commit={origin.commit_ts}", format_ts(origin.committed_at)]
     if origin.thread:
         parts.append(f"thread={origin.thread}")
-    parts += [f"user={user}" for user in origin.users]
+    parts += [f"user={user}" for user in origin.customer_ids]
     parts = [*map(one_line, parts), *format_login(origin.login)]
     if actor := claimed_actor(origin.actor, origin.login):
         parts.append(f"actor={one_line(actor)}")
@@ -457,13 +457,17 @@ def _copy_line(copy: Copy) -> str:
     return f"  {one_line('  '.join(parts))}"
 
 
+def _name(customer: provenance.CustomerId | None) -> str:
+    return str(customer or "(no user)")
+
+
 def _customer_line(customer: Customer, known_origins: set[str]) -> str:
     """Return a customer's line. `known_origins` are the threads whose origin is not unknown."""
     threads = [row.agent_id for row in customer.threads if row.exposure == customer.exposure]
     label = _EXPOSURES[customer.exposure]
     if customer.is_only_mentioned:
         label = "mentioned"
-    parts = [f"{label:<10}", customer.user or "(no user)"]
+    parts = [f"{label:<10}", _name(customer.customer_id)]
     parts.append(", ".join(threads[:_NAMES_SHOWN_MAX]))
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     if others:

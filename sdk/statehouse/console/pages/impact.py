@@ -11,6 +11,7 @@ from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations import AgentCommit
 from statehouse.conversations._threads import overview
+from statehouse.conversations.customers import customers_in
 from statehouse.models import Read
 
 READERS_PER_PAGE: Final = 100
@@ -31,16 +32,21 @@ async def show(context: RequestContext) -> Response:
         *(overview.labels_of(view.of(ns).client, name, view.head) for ns, name in threads)
     )
     described = await view.decode(provenance.describe_readers, impact.readers)
+    of_turns = {reader.commit.commit_ts: reader.customer_ids for reader in described}
+    customers = {}
+    for (thread, readers), listed in zip(threads.items(), labels, strict=True):
+        reading = [customer for reader in readers for customer in of_turns[reader.commit_ts]]
+        customers[thread] = tuple(dict.fromkeys(reading)) or customers_in(listed.metadata)
     whole = impact
     if after or impact.next:
         whole = await view.impact(agent_id, key, impact.version, 0, totals.limit_of(context) + 1)
     return context.page(
         "impact.html",
         agent_id=agent_id,
+        customers=customers,
         erased={reader.commit.commit_ts for reader in described if reader.is_erased},
         impact=impact,
         key=key,
-        labels=dict(zip(threads, labels, strict=True)),
         memory=memory,
         reads=totals.Total.of(context, len(whole.readers)),
         thread_count=len({(reader.namespace, reader.agent_id) for reader in whole.readers}),

@@ -22,6 +22,7 @@ from statehouse.conversations._formats.content import is_unreadable
 from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations._threads.threads import labels_at
+from statehouse.conversations.customers import CustomerId, customers_in
 from statehouse.conversations.model import (
     CALLING_THREAD,
     IMPORT_REASON,
@@ -32,7 +33,6 @@ from statehouse.conversations.model import (
     Placeholder,
     Step,
 )
-from statehouse.conversations.users import User, users_of
 from statehouse.errors import (
     InvalidRequestError,
     NotFoundError,
@@ -118,7 +118,7 @@ class MemoryLine:
     text: str
     shared_words: frozenset[str] = frozenset()
     writer: AgentCommit | None = None
-    other_users: tuple[User, ...] = ()
+    other_users: tuple[CustomerId, ...] = ()
 
     def parts(self, width_max: int = 200) -> list[TextPart]:
         """Split the text into pieces, each with whether to highlight it.
@@ -205,7 +205,7 @@ def in_guessed_order(lines: Iterable[MemoryLine]) -> list[MemoryLine]:
 
 @for_both_clients
 async def memory_line(
-    client: AsyncStatehouse, read: Read, *, question: str, answer: str, users: Sequence[User]
+    client: AsyncStatehouse, read: Read, *, question: str, answer: str, users: Sequence[CustomerId]
 ) -> MemoryLine:
     """Describe a version that an answer read. `users` are those of the answer's thread."""
     if not read.version:
@@ -227,8 +227,7 @@ async def memory_line(
         authors = await authors_of(scoped, writer, write)
     except _READ_ERRORS:
         return line
-    own_user_ids = {user.id for user in users}
-    other_users = tuple(author for author in authors if author.id not in own_user_ids)
+    other_users = tuple(author for author in authors if not any(map(author.may_be, users)))
     return replace(line, writer=writer, other_users=other_users)
 
 
@@ -300,18 +299,18 @@ def _fields(value: Any, name: str) -> Iterator[str]:
 @for_both_clients
 async def thread_users(
     client: AsyncStatehouse, agent_id: str, at: int | None = None
-) -> tuple[User, ...]:
+) -> tuple[CustomerId, ...]:
     """Return a thread's users; none if it has none, or the caller may not read it."""
     with suppress(*_READ_ERRORS):
         _, labels = await labels_at(client, agent_id, at, Labels())
-        return users_of(labels.redacted().metadata)
+        return customers_in(labels.redacted().metadata)
     return ()
 
 
 @for_both_clients
 async def authors_of(
     client: AsyncStatehouse, writer: AgentCommit, write: Metadata | None = None
-) -> tuple[User, ...]:
+) -> tuple[CustomerId, ...]:
     """Return the users of the thread that `written_by` found, or else of one that called it.
 
     `write` is the metadata of the store write, which names those threads.

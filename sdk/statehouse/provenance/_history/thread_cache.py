@@ -12,6 +12,7 @@ from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read_page
+from statehouse.conversations.customers import CustomerId
 from statehouse.conversations.model import CALLING_THREAD
 from statehouse.errors import (
     InvalidRequestError,
@@ -27,7 +28,7 @@ from statehouse.provenance._history.thread_history import read_generations
 from statehouse.provenance._history.turn_users import (
     FieldHistory,
     read_field_history,
-    read_turn_users,
+    read_turn_customers,
 )
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn
 from statehouse.provenance._history.versions import (
@@ -89,7 +90,7 @@ class ThreadCache:
         self._generations: dict[Agent, list[ThreadHistory]] = {}
         self._history_by_turn: dict[ThreadTurn, ThreadHistory] = {}
         self._turn_by_commit: dict[tuple[Agent, int], ThreadTurn] = {}
-        self._users_by_turn: dict[ThreadTurn, tuple[str, ...]] = {}
+        self._customers_by_turn: dict[ThreadTurn, tuple[CustomerId, ...]] = {}
         self._field_histories: dict[ThreadTurn, FieldHistory] = {}
         self._abandoned_steps: dict[ThreadHistory, set[str]] = {}
         self._write_by_commit: dict[int, WriteContext] = {}
@@ -161,23 +162,38 @@ class ThreadCache:
         """Return the thread that a turn belongs to."""
         return self._history_by_turn[turn]
 
-    async def users_of(self, turn: ThreadTurn) -> tuple[str, ...]:
-        """Return the user of a turn, or all users of its thread if history does not say which."""
+    async def customers_of(self, turn: ThreadTurn) -> tuple[CustomerId, ...]:
+        """Return the customer of a turn, or all of its thread if history does not say which."""
         history = self.history_of(turn)
         # A LangGraph thread lists every user that it has had, and other threads only the latest.
-        # If the list is complete and has at most one user, the turn need not be looked up.
+        # If the list is complete and has at most one customer, the turn need not be looked up.
         is_langgraph = bool(turn.checkpoints)
         is_list_complete = is_langgraph or len(history.turns) == 1
-        if is_list_complete and len(history.users) <= 1:
-            return history.users
-        if turn not in self._users_by_turn:
+        if is_list_complete and len(history.customers) <= 1 and not history.has_several_tenants:
+            return history.customers
+        if turn not in self._customers_by_turn:
             client = self._client_for(turn.thread.namespace)
             if turn not in self._field_histories:
                 field_history = await read_field_history(client, history)
                 self._field_histories.update(dict.fromkeys(history.turns, field_history))
-            users = await read_turn_users(client, turn, self._field_histories[turn])
-            self._users_by_turn[turn] = users
-        return self._users_by_turn[turn] or history.users
+            self._customers_by_turn[turn] = await read_turn_customers(
+                client, history, turn, self._field_histories[turn]
+            )
+        return self._customers_by_turn[turn] or history.customers
+
+    async def only_customer_of(self, turn: ThreadTurn) -> CustomerId | None:
+        """Return the customer of a turn, if history says who it is."""
+        customers = await self.customers_of(turn)
+        return customers[0] if len(customers) == 1 else None
+
+    async def customers_of_thread(self, history: ThreadHistory) -> tuple[CustomerId, ...]:
+        """Return a thread's customers. If it has several tenants, its turns show whose each is."""
+        if not history.has_several_tenants:
+            return history.customers
+        found = [customer for turn in history.turns for customer in await self.customers_of(turn)]
+        ids = {customer.id for customer in found}
+        found += [customer for customer in history.customers if customer.id not in ids]
+        return tuple(dict.fromkeys(found))
 
     async def abandoned_steps(self, history: ThreadHistory) -> set[str]:
         """Return the ids of the steps that are not on a thread's current branch."""

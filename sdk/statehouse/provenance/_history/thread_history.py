@@ -11,8 +11,8 @@ from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._threads.generations import commits_by_generation, ends_generation
 from statehouse.conversations._threads.reading import decode_keys
 from statehouse.conversations._threads.threads import labels_at
+from statehouse.conversations.customers import CustomerId, customers_in, has_several_tenants
 from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
-from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations._base.recorded_requests import concerns_only_requests
 from statehouse.models import Lineage
@@ -24,11 +24,12 @@ if TYPE_CHECKING:
 
 
 class ThreadIdentity(NamedTuple):
-    """The framework's id for a thread, the ids of its users, and that framework if it is known."""
+    """The framework's id for a thread, its customers, and that framework if it is known."""
 
     thread_id: str
-    users: tuple[str, ...]
+    customers: tuple[CustomerId, ...] = ()
     framework: str = ""
+    has_several_tenants: bool = False
 
 
 async def read_generations(latest: Source, agent: Agent, end_ts: int) -> list[ThreadHistory]:
@@ -91,7 +92,8 @@ async def _decode_generation(
     return ThreadHistory(
         agent=agent,
         thread_id=identity.thread_id,
-        users=identity.users,
+        customers=identity.customers,
+        has_several_tenants=identity.has_several_tenants,
         turns=turns,
         fork=fork,
         forks=lineage.forks,
@@ -146,7 +148,7 @@ async def _last_identity(
             if writes_a_value or event.metadata.reason == ASSIGNMENT_REASON:
                 identity = await identify_thread(client, agent.agent_id, event.commit_ts)
                 break
-    return identity or ThreadIdentity(thread_id=agent.agent_id, users=())
+    return identity or ThreadIdentity(thread_id=agent.agent_id)
 
 
 async def identify_thread(client: AsyncStatehouse, agent_id: str, at: int) -> ThreadIdentity | None:
@@ -159,5 +161,7 @@ async def identify_thread(client: AsyncStatehouse, agent_id: str, at: int) -> Th
         thread_id = await decoder.thread_id(Source(client, agent_id, at))
     except (NotFoundError, TrimmedError):
         return None
-    users = users_of(labels.redacted().metadata)
-    return ThreadIdentity(thread_id, tuple(user.id for user in users), framework)
+    metadata = labels.redacted().metadata
+    return ThreadIdentity(
+        thread_id, customers_in(metadata), framework, has_several_tenants(metadata)
+    )

@@ -1,4 +1,4 @@
-"""Decides whose each turn was, in a thread that has had several users.
+"""Decides whose each turn was, in a thread that has had several users or tenants.
 
 The first of these that applies to a turn gives its user:
 
@@ -16,11 +16,13 @@ customer 7's, the fourth is unknown, and the fifth is customer 9's.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from statehouse.config import user_metadata
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._decoding.tagging import USER_FIELD, attribute_value
+from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, attribute_value
+from statehouse.conversations.customers import CustomerId, Tenant, tenant_in
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.summary import labels_of_checkpoints
 from statehouse.integrations.langgraph._decoder.users import StateUser, read_state_users
@@ -49,35 +51,45 @@ class FieldHistory:
     turns_after_reset: set[ThreadTurn] = field(default_factory=set)
 
 
-async def read_turn_users(
-    client: AsyncStatehouse, turn: ThreadTurn, field_history: FieldHistory
-) -> tuple[str, ...]:
-    """Return the users of a turn, or none if they are unknown."""
+async def read_turn_customers(
+    client: AsyncStatehouse, history: ThreadHistory, turn: ThreadTurn, field_history: FieldHistory
+) -> tuple[CustomerId, ...]:
+    """Return the customers of a turn, or none if they are unknown."""
+    in_config = await _labels_in_config(client, turn)
+    listed = {customer.id: customer for customer in history.customers}
+
+    def customer(name: str, user_id: str, tenant: Tenant) -> CustomerId:
+        """A turn need not repeat the tenant that its thread has."""
+        known = listed.get(user_id, CustomerId(name, user_id))
+        values = {name: [value] for name, value in (*known.tenant, *tenant)}
+        return replace(known, tenant=tenant_in(values))
+
+    tenant, field_name = tenant_in(in_config.metadata), user_metadata()[0]
     if turn in field_history.user_by_turn:
-        return (field_history.user_by_turn[turn],)
-    named_by_config = await _users_in_config(client, turn)
-    if named_by_config:
-        return named_by_config
+        return (customer(field_name, field_history.user_by_turn[turn], tenant),)
+    if users := in_config.users:
+        return tuple(customer(user.name, attribute_value(user.id), tenant) for user in users)
     if turn in field_history.turns_after_reset:
         return ()
     if turn.messages:
         identity = await identify_thread(client, turn.thread.agent_id, turn.messages[-1].commit_ts)
-        if identity is not None and identity.users:
-            return identity.users
+        if identity is not None and identity.customers:
+            return tuple(
+                customer(each.name, each.id, each.tenant + tenant) for each in identity.customers
+            )
     if field_history.first_user is not None and turn in field_history.turns_before_first_user:
-        return (field_history.first_user,)
+        return (customer(field_name, field_history.first_user, tenant),)
     return ()
 
 
-async def _users_in_config(client: AsyncStatehouse, turn: ThreadTurn) -> tuple[str, ...]:
+async def _labels_in_config(client: AsyncStatehouse, turn: ThreadTurn) -> Labels:
     if not turn.checkpoints:
-        return ()
+        return Labels()
     source = Source(client, turn.thread.agent_id, turn.checkpoints[-1].commit_ts)
     try:
-        labels = await labels_of_checkpoints(source, list(turn.checkpoints))
+        return (await labels_of_checkpoints(source, list(turn.checkpoints))).redacted()
     except (NotFoundError, TrimmedError):
-        return ()
-    return tuple(attribute_value(user.id) for user in labels.redacted().users)
+        return Labels()
 
 
 async def read_field_history(client: AsyncStatehouse, history: ThreadHistory) -> FieldHistory:

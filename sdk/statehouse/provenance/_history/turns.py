@@ -24,6 +24,7 @@ from statehouse.conversations._chat_history.tool_outcomes import CallOutcome
 from statehouse.conversations._chat_history.tool_reviews import review_request_in
 from statehouse.conversations._files import FILES, file_text, files_in
 from statehouse.conversations._formats.content import as_list
+from statehouse.conversations.customers import CustomerId
 from statehouse.conversations.model import (
     CALLING_THREAD,
     EARLIER,
@@ -225,7 +226,8 @@ class ThreadHistory:
     Attributes:
         agent: Its agent.
         thread_id: The framework's id.
-        users: The ids of its users.
+        customers: Those that its metadata names.
+        has_several_tenants: Whether that names several, so that only a turn shows its own.
         turns: Its turns, oldest first.
         fork: Its fork point, if it is a fork. The commits before that are its parent's.
         forks: The forks that were made of it.
@@ -235,7 +237,8 @@ class ThreadHistory:
 
     agent: Agent
     thread_id: str
-    users: tuple[str, ...]
+    customers: tuple[CustomerId, ...]
+    has_several_tenants: bool
     turns: list[ThreadTurn]
     fork: ForkPoint | None
     forks: tuple[ForkPoint, ...]

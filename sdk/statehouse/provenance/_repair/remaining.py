@@ -15,6 +15,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.reading import list_paths, read_page
+from statehouse.conversations.customers import CustomerId, user_ids
 from statehouse.conversations.model import Conversation, Message, Placeholder
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.limits import SEARCH_TEXTS_MAX
@@ -55,6 +56,7 @@ class RemainingThread(Model):
             It is also False if a judge has rejected the thread's sentences with the words, or if
             its only match is a sentence like "Yes, it can" that was confirmed as the reply to a
             different question.
+        customer_ids: Its `users`, with their tenant if the thread has only one.
     """
 
     namespace: str
@@ -64,6 +66,7 @@ class RemainingThread(Model):
     messages: tuple[Message, ...]
     state: tuple[str, ...]
     is_traced: bool = False
+    customer_ids: tuple[CustomerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +172,7 @@ def _mark_traced(
     certain = set()
     uncertain = set()
     for traced in trace.threads:
-        identity = (traced.namespace, traced.agent_id, traced.users)
+        identity = (traced.namespace, traced.agent_id, frozenset(traced.users))
         if traced.is_uncertain:
             uncertain.add(identity)
         else:
@@ -177,7 +180,7 @@ def _mark_traced(
 
     marked = []
     for thread in threads:
-        identity = (thread.namespace, thread.agent_id, thread.users)
+        identity = (thread.namespace, thread.agent_id, frozenset(thread.users))
         was_certain = identity in certain and identity not in uncertain
         is_doubtful = Agent(thread.namespace, thread.agent_id) in doubtful
         is_traced = was_certain and not is_doubtful and not _has_new_source(thread, trace)
@@ -367,12 +370,13 @@ class _CurrentStateSearch:
 
         identity = await identify_thread(client, agent_id, conversations[0].commit_ts)
         if identity is None:
-            identity = ThreadIdentity(thread_id=agent_id, users=())
+            identity = ThreadIdentity(thread_id=agent_id)
         thread = RemainingThread(
             namespace=client.namespace,
             agent_id=agent_id,
             thread_id=identity.thread_id,
-            users=identity.users,
+            users=user_ids(identity.customers),
+            customer_ids=identity.customers,
             messages=tuple(messages),
             state=tuple(sorted(state_names)),
         )

@@ -18,6 +18,7 @@ from uuid import uuid4
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse._toolkit.progress import StageProgress
 from statehouse.conversations._attribution.attribution import Key
+from statehouse.conversations.customers import CustomerId
 from statehouse.errors import (
     InvalidRequestError,
     NotFoundError,
@@ -588,13 +589,15 @@ def _count_readers(trace: Trace) -> dict[str, int]:
 
     A trace lists reads by commit, so memories that were written together share their readers.
     """
-    by_commit: dict[int, set[str]] = {}
+    by_commit: dict[int, set[CustomerId | str]] = {}
     for thread in trace.threads:
         # A thread without a user is probably a job, unless it gave the wrong answer.
         if thread.users or thread.answers:
             for commit_ts in thread.read:
-                by_commit.setdefault(commit_ts, set()).update(thread.users or [thread.agent_id])
-    by_name: dict[str, set[str]] = {}
+                by_commit.setdefault(commit_ts, set()).update(
+                    thread.customer_ids or [thread.agent_id]
+                )
+    by_name: dict[str, set[CustomerId | str]] = {}
     for copy in (*trace.copies, *trace.unlinked):
         by_name.setdefault(copy.name, set()).update(by_commit.get(copy.commit_ts, ()))
     return {name: len(readers) for name, readers in by_name.items()}

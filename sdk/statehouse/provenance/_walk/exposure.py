@@ -166,13 +166,14 @@ class _Examination:
         return outcome.status
 
     async def _answer(self, turn: ThreadTurn, step: Step, said: Reply, *, tool: str = "") -> Answer:
-        users = await self._cache.threads.users_of(turn)
+        customer = await self._cache.threads.only_customer_of(turn)
         is_pruned_in_source = step.name == EARLIER and turn.is_imported
         return Answer(
             text=text_of(said.value),
             commit_ts=step.commit_ts,
             committed_at=None if is_pruned_in_source else turn.time_of(step),
-            user=users[0] if len(users) == 1 else "",
+            user=customer.id if customer else "",
+            customer_id=customer,
             tool=tool,
             is_guess=self._cache.matcher.deciders_of(said) == {"judge"},
             is_abandoned=step.id in await self._cache.threads.abandoned_steps(self._history),

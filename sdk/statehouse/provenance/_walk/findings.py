@@ -3,6 +3,7 @@
 from collections.abc import Hashable, Iterable
 from datetime import datetime
 
+from statehouse.conversations.customers import user_ids
 from statehouse.models.events import Read
 from statehouse.provenance._history.thread_cache import WriteContext
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
@@ -216,11 +217,13 @@ class Findings:
             if unconnected[0].has_unknown_reads:
                 self._cache.note_unknown_reads(unconnected[0])
         self.other_tools.update(shown.other_tools)
+        customers = await self._cache.threads.customers_of_thread(history)
         return AffectedThread(
             namespace=history.agent.namespace,
             agent_id=history.agent.agent_id,
             thread_id=history.thread_id,
-            users=history.users,
+            users=user_ids(customers),
+            customer_ids=customers,
             exposure=shown.exposure,
             answers=tuple(sorted(shown.answers, key=answer_order)),
             drafts=tuple(shown.drafts),

@@ -41,6 +41,7 @@ from typing import Any
 
 from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._text.sentences import is_label, is_question
+from statehouse.conversations.customers import CustomerId, user_ids
 from statehouse.conversations.model import EARLIER, Placeholder
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import Agent, ThreadTurn, TurnMessage
@@ -543,12 +544,12 @@ async def describe_origin(
     """
     writes: list[Read] = []
     thread, question, actor, login = "", "", "", ""
-    users: tuple[str, ...] = ()
+    customers: tuple[CustomerId, ...] = ()
     if point.turn is not None:
         writes = await cache.writes_of(point.turn)
         thread = point.turn.thread.agent_id
         question = point.turn.question
-        users = await cache.threads.users_of(point.turn)
+        customers = await cache.threads.customers_of(point.turn)
     elif point.version is not None:
         actor = point.version.stored.metadata.actor
         login = point.version.stored.login
@@ -564,7 +565,8 @@ async def describe_origin(
         kind="unknown" if unchecked else _origin_kind(point, are_inputs_known=are_inputs_known),
         namespace=point.namespace,
         thread=thread,
-        users=users,
+        users=user_ids(customers),
+        customer_ids=customers,
         commit_ts=point.commit_ts,
         committed_at=point.committed_at,
         message=point.mention.message if point.mention else None,

@@ -82,11 +82,11 @@ class Sources:
         return found or {next(iter(write.turns), version)}
 
     async def _speaker(self, turn: ThreadTurn) -> Hashable:
-        """Identify who wrote a turn's input: its users, or else its thread's first commit.
+        """Identify who wrote a turn's input: its customers, or else its thread's first commit.
 
         A fork has the same first commit, so an anonymous thread and its forks are one source.
         """
-        return await self._cache.threads.users_of(turn) or tuple(
+        return await self._cache.threads.customers_of(turn) or tuple(
             turn.with_earlier_turns()[0].commits[:1]
         )
 

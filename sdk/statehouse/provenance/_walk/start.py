@@ -107,14 +107,18 @@ async def start_in_memory(
 ) -> Start:
     """Return the version with this number, or else the last one with the words."""
     candidates = []
-    for stored in await history.key_history(address, history.end_ts):
+    versions = await history.key_history(address, history.end_ts)
+    for stored in versions:
         is_wanted = stored.exists and number in (None, stored.version)
         if is_wanted and sentences_with_words(matcher, stored.value):
             candidates.append(stored)
     if not candidates:
         name = layout.memory_name(address.agent_id, address.key)
-        subject = "no version" if number is None else f"no version {number}"
-        raise NotFoundError(f"{name} has {subject} with this text as whole words")
+        if number is None:
+            raise NotFoundError(f"no version of {name} contains this text as whole words")
+        if not any(stored.exists and stored.version == number for stored in versions):
+            raise NotFoundError(f"{name} has no readable version {number}")
+        raise NotFoundError(f"version {number} of {name} does not contain this text as whole words")
     best = max(candidates, key=lambda stored: (matcher.is_in(stored.value), stored.commit_ts))
     version = Read(*address, version=best.version, commit_ts=best.commit_ts)
     return Start(place=version, value=best.value, commit_ts=best.commit_ts)

@@ -43,10 +43,10 @@ async def list_appearances(
 def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
     """A repeated import may also have copied a thread or a memory again."""
     kept = []
-    seen: set[tuple[str, ...]] = set()
-    answered: set[tuple[str, ...]] = set()
+    seen: set[tuple[object, ...]] = set()
+    answered: set[tuple[object, ...]] = set()
     for item in appearances:
-        identity = (item.place.namespace, item.place.agent_id, item.place.key, item.user)
+        identity = (item.place.namespace, item.place.agent_id, item.place.key, item.customer_id)
         is_first_answer = item.is_answer and (*identity, item.kind) not in answered
         if identity not in seen or is_first_answer:
             kept.append(item)
@@ -84,13 +84,14 @@ async def appearance_of_message(
 ) -> Appearance:
     """Return a message with the text that is no answer."""
     message = mention.message
-    users = await cache.threads.users_of(turn)
+    customer = await cache.threads.only_customer_of(turn)
     thread_id = cache.threads.history_of(turn).thread_id
     parts = [message.text, *(text_of(call.arguments) for call in message.tool_calls)]
     return Appearance(
         kind=_kind_of(mention),
         place=Place("message", thread_id, *turn.thread, mention.commit_ts, message.role),
-        user=users[0] if len(users) == 1 else "",
+        user=customer.id if customer else "",
+        customer_id=customer,
         text="\n".join(filter(None, parts)),
         time=mention.committed_at,
         may_be_older=mention.step.name == EARLIER,
@@ -105,6 +106,7 @@ def appearance_of_answer(thread: AffectedThread, answer: Answer) -> Appearance:
         kind="answer" if answer in thread.answers else "same_words",
         place=Place("message", thread.thread_id, *address, "assistant"),
         user=answer.user,
+        customer_id=answer.customer_id,
         text=answer.text,
         time=answer.committed_at,
         may_be_older=False,
