@@ -1095,7 +1095,7 @@ def test_the_console_previews_erases_and_reports(url, client):
         for refused in ("/forget", "/forget?where=", f"/forget?{query}&channel=web"):
             assert submit(browser, refused, confirmed='["theirs"]', understood="on").status == 400
         form = link_in(get(browser, f"/threads?{query}"), "Forget…")
-        page = get(browser, form)
+        page = submit(browser, form, checks=EMAIL, preview="1").text
         assert "1 item with all history thread <b>mine" in text_of(page)
         fields = fields_in(page) | {"checks": f"{EMAIL}\r\n", "decision-0": "erase"}
         assert choices_in(page) == [["memories/<script>u%2F1/note"], ["tips/<i>tip"]]
@@ -1118,7 +1118,7 @@ def test_the_console_previews_erases_and_reports(url, client):
         assert "Searched all history: not found." in result
 
         client.put(EMAIL, "key", 1)
-        fields = fields_in(get(browser, form))
+        fields = fields_in(submit(browser, form, checks=EMAIL, preview="1").text)
         result = submit(browser, form, **fields, checks=EMAIL, understood="on").text
         assert f"{EMAIL} Text 1 is in its name" in text_of(result)
         assert link_in(result, "example.com") is None

@@ -369,8 +369,7 @@ def test_the_console_shows_the_tenant_and_has_a_field_for_it(client, visit):
         "tenant=globex",
     ]
     page = visit("/forget", where=["user_id=7", "tenant=globex"])
-    assert re.search(r'Tenant <input name="where" value="tenant=globex"', page.html)
-    assert page.html.count('<input type="hidden" name="where"') == 1
+    assert re.search(r'Tenant <input name="select-tenant-0" value="tenant=globex"', page.html)
     assert listed_in(page) == (["chat/globex"], [])
 
 
