@@ -5,8 +5,8 @@ from uuid import UUID
 import pytest
 from statehouse.conversations._decoding.tagging import Labels, grouped
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations.ids import is_unique
 from statehouse.forgetting._customer.identity import Identity
-from statehouse.forgetting._customer.ids import is_unique
 from statehouse.forgetting._customer.items import Address
 from statehouse.forgetting._customer.ownership import Label, Memory, decide
 from statehouse.forgetting._customer.thread_history import ThreadHistory

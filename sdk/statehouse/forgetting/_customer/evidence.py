@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 
 from statehouse import AsyncStatehouse
+from statehouse.conversations import ids
 from statehouse.conversations._decoding.tagging import Labels, grouped
 from statehouse.conversations.users import TENANT_NAMES
 from statehouse.errors import PermissionDeniedError
-from statehouse.forgetting._customer import ids, memories
+from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.identity import Identity
 from statehouse.forgetting._customer.items import Address
 from statehouse.forgetting._customer.ownership import Label, Memory, Verdict, speaks_for_itself

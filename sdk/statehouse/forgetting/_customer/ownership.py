@@ -14,9 +14,10 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from statehouse.config import user_metadata
+from statehouse.conversations import ids
 from statehouse.conversations._decoding.tagging import Labels, Pair, attribute_value
 from statehouse.conversations.users import User
-from statehouse.forgetting._customer import ids, memories
+from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.identity import Identity, are_several
 from statehouse.forgetting._customer.items import Address
 from statehouse.forgetting._customer.request import (

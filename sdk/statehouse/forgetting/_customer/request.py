@@ -10,10 +10,10 @@ from urllib.parse import unquote
 
 from statehouse._values.text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
+from statehouse.conversations import ids
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import TENANT_NAMES
 from statehouse.errors import InvalidRequestError
-from statehouse.forgetting._customer import ids
 from statehouse.forgetting._customer.items import Address, Gap, GapKind, Item
 
 RUN_ID_PREFIX: Final = "forget-"
