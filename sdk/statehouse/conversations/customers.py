@@ -1,26 +1,23 @@
 """Names a customer: a user, and the tenant in which that user's id counts."""
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import PurePosixPath, PureWindowsPath
-from typing import Any, Final
+from typing import Any
 
-from statehouse.conversations.users import TENANT_NAMES, users_of
+from statehouse.conversations.ids import is_unique
+from statehouse.conversations.users import TENANT_NAMES, is_directory, users_of
 from statehouse.models.state import Model
 
 Tenant = tuple[tuple[str, str], ...]
 """The name and the value of each item of metadata that names a tenant."""
-
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CustomerId(Model):
     """A user, and their tenant. As text it is `7 (tenant=acme)`, or `7` without a tenant.
 
-    Two are equal if they have the same id and the same tenant, under whatever names. A UUID is the
-    same person in every tenant.
+    Two are equal if they have the same id and the same tenant, under whatever names. A UUID or a long
+    random id is the same person in every tenant.
 
     Attributes:
         name: The name of the metadata that identifies the user, such as `user_id`.
@@ -60,7 +57,7 @@ class CustomerId(Model):
 
     @property
     def _deciding_tenant(self) -> Tenant:
-        return () if _UUID.fullmatch(self.id) else self.tenant
+        return () if is_unique(self.id) else self.tenant
 
     @property
     def _key(self) -> tuple[str, ...]:
@@ -90,12 +87,7 @@ def user_ids(customers: Iterable[CustomerId]) -> tuple[str, ...]:
 
 def _tenants(metadata: Mapping[str, Sequence[str]]) -> list[tuple[str, list[str]]]:
     return [
-        (name, [value for value in metadata[name] if value and not _is_directory(name, value)])
+        (name, [value for value in metadata[name] if value and not is_directory(name, value)])
         for name in TENANT_NAMES
         if name in metadata
     ]
-
-
-def _is_directory(name: str, value: str) -> bool:
-    is_path = PurePosixPath(value).is_absolute() or PureWindowsPath(value).is_absolute()
-    return name == "workspace" and is_path

@@ -11,7 +11,7 @@ from statehouse.console.forms import Form
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.users import TENANT_NAMES
-from statehouse.forgetting._customer.model import Request, other_conditions
+from statehouse.forgetting._customer.request import Request, other_conditions
 
 _TENANT_FIELD: Final = "select-tenant-"
 _MEMORIES_FIELD: Final = "select-memories-"
