@@ -16,8 +16,8 @@ Tenant = tuple[tuple[str, str], ...]
 class CustomerId(Model):
     """A user, and their tenant. As text it is `7 (tenant=acme)`, or `7` without a tenant.
 
-    Two are equal if they have the same id and the same tenant, under whatever names. A UUID or a long
-    random id is the same person in every tenant.
+    Two are equal if they have the same id and the same tenant, under whatever names. A UUID or a
+    long random id is the same person in every tenant.
 
     Attributes:
         name: The name of the metadata that identifies the user, such as `user_id`.

@@ -548,14 +548,14 @@ def test_a_tenant_that_no_field_can_hold_is_still_erased(visit, bot):
     assert not bot.conversation("t")
 
 
-@pytest.mark.parametrize("path", ["/change?do=restore&at=1&id={}", "/merge?source=fork&target={}"])
+@pytest.mark.parametrize("path", ["/change?do=restore&at=1&id={}", "/merge?target=base&source={}"])
 def test_a_form_confirms_nothing_at_another_address(browser, visit, client, path):
-    at = client.put("first", "k", "old")
-    client.fork("first", "second")
-    client.fork("second", "fork")
+    client.put("base", "k", "old")
+    for agent in ("first", "second"):
+        client.fork("base", agent)
+        at = client.put(agent, "k", "good")
     for agent in ("first", "second"):
         client.put(agent, "k", "new")
-    client.put("fork", "added", 1)
     address = path.replace("at=1", f"at={at}") + f"&ns={client.namespace}"
     fields = visit(address.format("first")).form().fields | {"reason": "ticket 4711"}
     head = client.head().commit_ts
