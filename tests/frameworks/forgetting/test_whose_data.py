@@ -564,9 +564,10 @@ def test_the_console_is_complete_only_for_the_whole_customer(client, visit):
     listing = visit("/threads", where=["user_id=lou", "plan=pro"], tag="b", since="1h ago")
     page = visit(link_in(listing.html, "Forget"))
     assert listed_in(page) == (["chat/b", "chat/c"], [])
-    result = page.submit(checks=EMAIL).text
+    result = page.submit(checks=EMAIL, preview="1").submit().text
     assert ("Complete" in result, "leaves 1 other thread" in result) == (False, True)
-    assert "Complete" in visit(link_in(page.html, "Select them too")).submit(checks=EMAIL).text
+    whole = visit(link_in(page.html, "Select them too")).submit(checks=EMAIL, preview="1")
+    assert "Complete" in whole.submit().text
     assert client.list_agents() == []
 
 
