@@ -180,7 +180,8 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
     assert post(console, repair, reader, replacement=RIGHT_TEXT).status == 404
     preview = unwrapped(post(console, repair, editor, replacement=RIGHT_TEXT).body.decode())
     choices = dict(re.findall(r'name="(action-\d+)" value="(\w+)" checked', preview))
-    post(console, repair, editor, **fields_in(preview), **choices, reason="planted")
+    fields = fields_in(preview) | choices | {"replacement": RIGHT_TEXT}
+    post(console, repair, editor, **fields, reason="planted")
     outcome = text_of(page(editor, address))
     assert f"Repaired {len(truth.memories) - 1} memories" in outcome
     assert "1 memory still has the text. faq/return-window" in outcome
