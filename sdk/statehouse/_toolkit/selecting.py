@@ -5,14 +5,14 @@ from typing import Any, NamedTuple
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.aio.client import AsyncStatehouse
-from statehouse._client.calls import (
-    selection,
-)
+from statehouse._client.calls import querying, selection
+from statehouse._client.calls.querying import Order as Order
 from statehouse._client.calls.search import search
 from statehouse._client.calls.selection import Filter as Filter
 from statehouse._client.calls.selection import Name, Row
 from statehouse._client.wire import requests
 from statehouse._toolkit.views import scope_of, session_of
+from statehouse.models.history import ReadOptions
 from statehouse.models.search import SearchHit
 
 
@@ -53,6 +53,25 @@ async def count_keys(client: AsyncStatehouse, agent_id: str, prefix: str, at: in
     request = selection.selecting(scan, agent_id, count=True)
     response: state.ScanResponse = await session_of(client).run(selection.select, request)
     return response.selected.count
+
+
+async def query_page(
+    client: AsyncStatehouse,
+    wanted: dict[str, Any],
+    order: Order,
+    limit: int,
+    cursor: str | None,
+    options: ReadOptions,
+) -> querying.Page:
+    """Like `client.query`, but with the commit that it has read, even if it found nothing."""
+    query = querying.Query(scope_of(client), options, **wanted)
+    return await session_of(client).run(querying.page, query, order, limit, cursor)
+
+
+async def count_records(client: AsyncStatehouse, wanted: dict[str, Any]) -> querying.Total:
+    """Like `client.count`, but with the commit that it has read."""
+    query = querying.Query(scope_of(client), {}, **wanted)
+    return await session_of(client).run(querying.count, query)
 
 
 def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.ScanRequest:

@@ -177,8 +177,16 @@ def test_the_pages_of_a_query_share_one_snapshot(gateway):
     rest = gateway.call("state/query", **wanted, **order, cursor=page["next"])
     found = [(row["agent_id"], row["record"]["value"]) for row in page["records"] + rest["records"]]
     assert (found, rest["next"]) == ([("claim/2", claims[2]), ("claim/0", claims[0])], None)
-    assert gateway.call("state/count", **wanted) == {"count": 3}
-    assert gateway.call("state/count", **wanted, at=first["committed_at"]) == {"count": 2}
+    then = first["commit_ts"]
+    assert (page["served_at"], rest["served_at"]) == (then, then)
+    now = gateway.call("state/count", **wanted)
+    assert (now["count"], now["served_at"] > then) == (3, True)
+    earlier = gateway.call("state/count", **wanted, at=first["committed_at"])
+    assert earlier == {"count": 2, "served_at": then}
+    empty = gateway.call("state/query", agent_prefix="none/", at=first["committed_at"])
+    assert empty == {"records": [], "next": None, "served_at": then}
+    contradiction = {**wanted, **order, "cursor": page["next"], "at": now["served_at"]}
+    assert gateway.error("state/query", contradiction)[:2] == (400, "InvalidRequest")
 
 
 def test_a_repeated_commit_writes_nothing_even_though_its_reads_have_changed(gateway):

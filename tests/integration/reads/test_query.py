@@ -1,9 +1,9 @@
-"""`query` and `count`. The store's test_selections.py also compares them to scans."""
+"""`query` and `count`. The store's tests also compare them to scans and to PostgreSQL."""
 
 import asyncio
 import operator
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
 
@@ -140,6 +140,78 @@ def test_a_number_equals_its_text_and_a_string_only_itself(client):
     assert claims(client, where={"amount": "2026-03-02T12:00:00Z"}) == [3]
 
 
+MARCH = {"$gte": datetime(2026, 3, 1, tzinfo=UTC), "$lt": datetime(2026, 4, 1, tzinfo=UTC)}
+
+
+@pytest.mark.parametrize(
+    ("clause", "matching", "others"),
+    [
+        (MARCH, ["2026-03-01", "2026-04-01T01:00+02:00"], ["2026-04-01", "2026-03", 1772400000]),
+        ({"$lt": date(2026, 3, 1)}, ["2026-03-01T01:00:00+0200"], ["", "2026-02-28T24:00:00Z"]),
+        ({"$lt": {"$date": "2026-03-01T00:00:00.000Z"}}, ["2026-02-28"], ["", "2026-03-01"]),
+        ({"$lt": "2026-03-01T00:00Z"}, ["2026-02-28", "2026-02-28#1"], ["2026-03-01", 5]),
+        ({"$gte": "2026", "$lt": "2027"}, ["2026-03-01T12:00:00Z", 2026], ["2027-01-01", "20261"]),
+        ({"$lt": "4"}, [3, "-10"], [7, "10", None]),
+        ({"$gt": "50.00"}, ["100.00", 80], ["9.50"]),
+        ({"$lt": 50}, ["12", "PT9S"], ["heavy", "12 kg", "PT2H", True, [7], {"eur": 7}]),
+        ({"$gt": False}, [True], [False, 1, "true"]),
+        ({"$gt": float("nan")}, [], [1, "1"]),
+        (date(2026, 3, 1), ["2026-03-01", "2026-03-01T01:00+01:00"], ["2026-03-01T00:00:01Z"]),
+        ("2026-03-01", ["2026-03-01"], ["2026-03-01T00:00:00Z"]),
+        ({"$contains": "urgent"}, [["urgent", "billing"], "urgent"], [[["urgent"]], "urgently"]),
+        ({"$contains": {"tags": "a"}}, [{"tags": "a"}], [{"tags": ["a"]}]),
+        ({"$ne": "done"}, [None, "open"], ["done"]),
+        ({"$nin": [7, None]}, ["open"], [None, "7.0"]),
+    ],
+)
+def test_a_condition_matches_only_what_it_can_compare(client, clause, matching, others):
+    with client.begin_transaction() as tx:
+        tx.put("trial", "absent", {})
+        for number, value in enumerate(matching + others):
+            tx.put("trial", str(number), {"field": value})
+    rows = client.query("trial", where={"field": clause})
+    assert [row.value["field"] for row in rows] == matching
+
+
+def test_a_field_that_is_declared_as_text_compares_by_value_only_with_a_number(client):
+    model, codes = create_model("Seller", zip=str), ["02134-0001", "10001", "10001-1234", "9"]
+    for code in codes:
+        client.put(f"seller/{code[::-1]}", "seller", {"zip": code})
+
+    def found(**options):
+        return [row.value.zip for row in client.query("seller/", type=model, **options)]
+
+    assert found(order_by="zip") == codes
+    assert found(order_by="zip", where={"zip": {"$gt": "10001"}}) == codes[2:]
+    assert found(order_by="zip", where={"zip": {"$gt": 10}}) == ["10001"]
+    assert client.count("seller/", where={"zip": {"$gt": "10001"}}, type=model) == 2
+
+
+def test_a_second_field_breaks_the_ties_of_the_first(client):
+    for number, (status, amount) in enumerate([("paid", 1), ("open", 2), ("open", 10), (None, 5)]):
+        client.put(f"claim/{number}", "claim", {"status": status, "amount": amount})
+    fields = ["status", "amount"]
+    assert claims(client, order_by=fields) == [1, 2, 0, 3]
+    assert claims(client, order_by=fields, descending=True) == [0, 2, 1, 3]
+    order = {"order_by": fields, "descending": [False, True]}
+    (first,) = client.query("claim/", limit=1, **order)
+    assert (first.agent_id, claims(client, cursor=first.cursor, **order)) == ("claim/2", [1, 0, 3])
+
+
+def test_a_point_beside_a_cursor_must_be_the_cursors(client):
+    first = client.head()
+    (row,) = client.query("claim/", key="claim", limit=1)
+    soon = first.committed_at + timedelta(minutes=1)
+    (row_of_soon,) = client.query("claim/", key="claim", limit=1, at=soon)
+    client.remove_agent("claim/1")
+    for at in (first.commit_ts, first.committed_at):
+        assert claims(client, cursor=row.cursor, at=at) == [1, 2, 3]
+    assert claims(client, cursor=row_of_soon.cursor, at=soon) == [1, 2, 3]
+    for at in (client.head().commit_ts, client.head().committed_at):
+        with pytest.raises(InvalidRequestError, match="leave out at"):
+            claims(client, cursor=row.cursor, at=at)
+
+
 @pytest.mark.parametrize("preview_bytes", [None, 5])
 def test_values_that_the_node_does_not_test_take_their_places(client, preview_bytes):
     client.put("claim/4", "claim", {"amount": 500, "scan": "x" * 100_000})
@@ -172,7 +244,11 @@ def test_conditions_that_the_node_does_not_take_are_tested_too(client):
         ({"key": "claim", "key_prefix": "c"}, "not both"),
         ({"key": ""}, "key is empty"),
         ({"descending": True}, "needs order_by"),
-        ({"order_by": ["a", "b"]}, "order_by is"),
+        ({"where": {"at": {"$lt": {"$date": "soon"}}}}, "needs a time such as"),
+        ({"order_by": ["a", 5]}, "order_by is"),
+        ({"order_by": list("abcdefghi")}, "at most 8"),
+        ({"order_by": ["a", "b"], "descending": [True]}, "for each field"),
+        ({"order_by": "a", "descending": "false"}, "pass True or False"),
         ({"order_by": "-amount"}, "pass descending"),
         ({"at": "start"}, "belongs to one agent"),
         ({"limit": -1}, "limit"),

@@ -871,8 +871,8 @@ class Statehouse:
         key: str | None = None,
         key_prefix: str = "",
         where: Mapping[str, Any] | None = None,
-        order_by: str | None = None,
-        descending: bool = False,
+        order_by: str | Sequence[str] | None = None,
+        descending: bool | Sequence[bool] = False,
         at: int | datetime | None = None,
         type: Any = None,
         limit: int | None = None,
@@ -890,15 +890,19 @@ class Statehouse:
             key_prefix: Only the keys with this prefix.
             where: For each field, its value, or a dict of the operators `$eq`, `$ne`, `$gt`,
                 `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`. A field may be a
-                dotted path. JSON that is no object has the one field "value".
-            order_by: The field to sort by. Numbers sort before text, and records without the field
-                are always last. The default order, which also breaks ties, is by agent and key.
-            descending: Put the highest values of `order_by` first.
+                dotted path. JSON that is no object has the one field "value". A range compares two
+                numbers or two times by value, also if text spells them, and else two strings as
+                text. It matches nothing else.
+            order_by: The field to sort by, or a list of up to 8. Numbers sort before times, and
+                times before other text. Records without a field are always last. The default
+                order, which also breaks ties, is by agent and key.
+            descending: Put the highest values first: for all fields, or a list with one for each.
             at: A commit_ts or timezone-aware datetime. Defaults to now.
-            type: Validate each record's value and convert it to this type, as `get` does.
+            type: Validate each record's value and convert it to this type, as `get` does. A field
+                that it declares as `str` sorts as text, and compares with a string as text.
             limit: Return at most this many.
-            cursor: Continue after the record with this `cursor`. It replaces `at`, so that all
-                pages of a query are from one snapshot.
+            cursor: Continue after the record with this `cursor`, in that record's snapshot. If
+                `at` is given too, it must name that snapshot.
             **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
@@ -919,9 +923,10 @@ class Statehouse:
             assert [row.agent_id for row in found] == ["claim/0", "claim/2"]
             ```
         """
-        wanted = querying.Query(self._scope, options, agent_prefix, key, key_prefix, where, at)
+        names = agent_prefix, key, key_prefix
+        wanted = querying.Query(self._scope, options, *names, where, at, type)
         order = querying.Order(order_by, descending)
-        rows = self._session.run(querying.page, wanted, order, limit, cursor, type)
+        rows = (self._session.run(querying.page, wanted, order, limit, cursor)).rows
         if cursor is None and self._is_read_for_transaction(at):
             for row in rows:
                 outside_reads.note_records(
@@ -937,6 +942,7 @@ class Statehouse:
         key_prefix: str = "",
         where: Mapping[str, Any] | None = None,
         at: int | datetime | None = None,
+        type: Any = None,
         **options: Unpack[ReadOptions],
     ) -> int:
         """Count the records that `query` would return, without downloading them.
@@ -947,6 +953,7 @@ class Statehouse:
             key_prefix: Only the keys with this prefix.
             where: Conditions on the fields, as in `query`.
             at: A commit_ts or timezone-aware datetime. Defaults to now.
+            type: Says which fields are text, as in `query`. No value is validated.
             **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
@@ -956,8 +963,9 @@ class Statehouse:
             InvalidRequestError: An argument is invalid.
             TrimmedError: Retention has removed the state at that point.
         """
-        wanted = querying.Query(self._scope, options, agent_prefix, key, key_prefix, where, at)
-        return self._session.run(querying.count, wanted)
+        names = agent_prefix, key, key_prefix
+        wanted = querying.Query(self._scope, options, *names, where, at, type)
+        return (self._session.run(querying.count, wanted)).number
 
     # -- Agent attributes -------------------------------------------------------------------------
 

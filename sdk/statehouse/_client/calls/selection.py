@@ -5,7 +5,6 @@ records that the node does not test, such as large values, and the conditions th
 So `rows` tests those itself, and continues at the same commit until its page is full.
 """
 
-import json
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -16,7 +15,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._client.session.session import Session
 from statehouse._client.transport.node_version import too_old_to
 from statehouse._client.wire import decode, requests
-from statehouse._shared.selection import conditions
+from statehouse._shared.selection import conditions, ordering
 from statehouse._shared.selection.conditions import Condition
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import Preview, StateResult
@@ -30,14 +29,16 @@ _UNTESTED_RECORDS_MIN: Final = 64
 """The first limit if the client must test every record."""
 _GROWTH_FACTOR: Final = 4
 """Each further reply is so much longer, because the client's test has rejected some records."""
+_UNCHANGED_OPERATORS: Final = {"$eq", "$in", conditions.EXISTS}
+"""Those that every node with selections judges as this client does."""
 
 
 class Row(NamedTuple):
-    """A selected record. `sort_value` is that of the field to order by, if there is one."""
+    """A selected record. `sort_values` are those of the fields to order by."""
 
     agent_id: str
     record: StateResult
-    sort_value: Any = None
+    sort_values: Sequence[Any] = ()
 
 
 def _plain_fields(record: StateResult) -> Mapping[str, Any]:
@@ -60,7 +61,7 @@ class Filter(NamedTuple):
 
 def selecting(request: state.ScanRequest, agent_id: str, **fields: Any) -> state.ScanRequest:
     """Give a scan its agent, or prefix of agents, and a `Selection` with these fields."""
-    request.selection.CopyFrom(state.Selection(**fields))
+    request.selection.CopyFrom(state.Selection(compares_by_kind=True, **fields))
     is_prefix = request.selection.is_agent_prefix
     request.agent_id = requests.checked_name(
         agent_id, "agent_prefix" if is_prefix else "agent_id", empty=is_prefix
@@ -73,7 +74,7 @@ async def select(session: Session, request: state.ScanRequest) -> state.ScanResp
     """Return the node's messages as one.
 
     Raises:
-        ProtocolError: The node's release has no selections.
+        ProtocolError: The node's release has no selections, or compares values in another way.
     """
     responses: list[state.ScanResponse] = await session.collect(request)
     response, *others = responses
@@ -81,13 +82,25 @@ async def select(session: Session, request: state.ScanRequest) -> state.ScanResp
         response.MergeFrom(other)
     if not response.HasField("selected"):
         raise too_old_to("serve a search, a query or a dump")
+    if not response.selected.compares_by_kind and _compares_values(request.selection):
+        raise too_old_to("compare or order values as this client does")
     return response
+
+
+def _compares_values(selection: state.Selection) -> bool:
+    names = {name for _, name, _ in conditions.decode_in_node(selection.conditions)}
+    return selection.HasField("by_field") or not names <= _UNCHANGED_OPERATORS
 
 
 def continue_at(request: state.ScanRequest, served_at: int) -> None:
     """Make a request read the commit of its first reply, which another node may not have yet."""
     request.at.commit_ts = served_at
     request.consistency = common.CONSISTENCY_LINEARIZABLE
+
+
+def served_at(request: state.ScanRequest) -> int:
+    """Return the commit that `rows` or `count` has read for this request."""
+    return request.at.commit_ts
 
 
 def name_of(request: state.ScanRequest, record: state.Record) -> Name:
@@ -131,18 +144,13 @@ async def count(session: Session, request: state.ScanRequest, filter: Filter) ->
     if pages.is_tested_in_node:
         request.selection.count = True
         response = await select(session, request)
+        continue_at(request, response.served_at)
         return response.selected.count + len(await pages.matches_in(response))
     total = 0
     while pages.has_more:
         _, matches = await pages.read(0, GET_MANY_KEYS_MAX)
         total += len(matches)
     return total
-
-
-def position_of(row: Row) -> state.Position:
-    """Return a row's place in the order of keys, or in that of a field."""
-    value = json.dumps(row.sort_value, separators=(",", ":"))
-    return state.Position(agent_id=row.agent_id, key=row.record.key, value=value)
 
 
 class _Pages:
@@ -157,7 +165,7 @@ class _Pages:
         self._request = request
         self._filter = filter
         self._is_match = conditions.compile_conditions(filter.conditions)
-        self._order = request.selection.by_field if request.selection.HasField("by_field") else None
+        self._order = ordering.order_of(request.selection)
         self._limit_min = 0 if self.is_tested_in_node else _UNTESTED_RECORDS_MIN
 
     async def read(self, offset: int, limit: int) -> tuple[int, list[Row]]:
@@ -169,7 +177,7 @@ class _Pages:
         self._limit_min = _GROWTH_FACTOR * selection.limit
         response = await select(self._session, self._request)
         matches = await self.matches_in(response)
-        if self._order is not None:
+        if self._order:
             matches = self._in_field_order(matches, response.selected)
         self.has_more = response.selected.HasField("next")
         selection.after.CopyFrom(response.selected.next)
@@ -183,14 +191,14 @@ class _Pages:
             agent_id = record.agent_id or self._request.agent_id
             row = Row(agent_id, decode.result_of(record, response.served_at))
             is_match = self.is_tested_in_node and not record.is_untested
-            if is_match and self._order is None:
+            if is_match and not self._order:
                 matches.append(row)
             elif examined := await self._examined(row, is_match):
                 matches.append(examined)
         return matches
 
     async def _examined(self, row: Row, is_match: bool) -> Row | None:
-        """Return a row with its sort value, or None if it is not wanted."""
+        """Return a row with its sort values, or None if it is not wanted."""
         record, accepts = row.record, self._filter.accepts
         if isinstance(record.value, Preview):
             name, at = (row.agent_id, record.key), record.served_at
@@ -201,21 +209,21 @@ class _Pages:
         fields = self._filter.fields_of(record)
         if not (is_match or self._is_match(fields)):
             return None
-        if self._order is None:
-            return row
-        return row._replace(sort_value=conditions.field_at(fields, self._order.field))
+        values = [conditions.field_at(fields, field.name) for field in self._order]
+        return Row(row.agent_id, row.record, list(map(ordering.sort_value, values)))
 
     def _in_field_order(self, matches: list[Row], selected: state.Selected) -> list[Row]:
         """Every reply has all untested records, so drop those that belong to other pages."""
         selection = self._request.selection
 
-        def rank(value: Any, agent_id: str, key: str) -> tuple[Any, ...]:
-            return conditions.order_key(value, selection.by_field.descending), agent_id, key
+        def rank(values: Sequence[Any], agent_id: str, key: str) -> tuple[Any, ...]:
+            return ordering.order_key(self._order, values), agent_id, key
 
         def rank_of_position(position: state.Position) -> tuple[Any, ...]:
-            return rank(json.loads(position.value), position.agent_id, position.key)
+            values = ordering.decode_position(self._order, position.value)
+            return rank(values, position.agent_id, position.key)
 
-        by_rank = {rank(row.sort_value, row.agent_id, row.record.key): row for row in matches}
+        by_rank = {rank(row.sort_values, row.agent_id, row.record.key): row for row in matches}
         ranks = sorted(by_rank)
         if selection.HasField("after"):
             del ranks[: bisect_right(ranks, rank_of_position(selection.after))]

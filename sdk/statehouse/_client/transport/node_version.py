@@ -38,7 +38,7 @@ def warn_if_older(name: str, version: str) -> None:
 def too_old_to(action: str) -> ProtocolError:
     """Return the error for a response that does not confirm an option of its request."""
     return ProtocolError(
-        f"this node is older than 0.17.0, and cannot {action}; upgrade all nodes before their"
+        f"this node is older than the client, and cannot {action}; upgrade all nodes before their"
         " clients"
     )
 

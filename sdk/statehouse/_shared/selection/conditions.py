@@ -1,19 +1,18 @@
 """Conditions on the fields of a JSON object, which the node and the client must judge alike.
 
-Values compare as in SQLite, and containment as in PostgreSQL.
+A range compares two numbers or two times by value, also if text spells them, and else two texts as
+text. It matches nothing else. Containment is that of PostgreSQL.
 """
 
 import json
 import operator
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from decimal import Decimal
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse._shared.selection.typed_text import comparable
+from statehouse._shared.selection.typed_text import Kind, Typed, typed
 
 Condition = tuple[str, str, Any]
 """A field, an operator and its operand."""
@@ -30,12 +29,11 @@ CONTAINS: Final = "$contains"
 EXISTS: Final = "$exists"
 OPERATORS: Final = ("$eq", "$ne", *COMPARISONS, *LIST_OPERATORS, EXISTS, CONTAINS)
 BY_VALUE: Final = "$byValue"
-"""A condition on what text stands for; see `typed_text`. Its operand is a comparison or a
-list operator, the operands to compare in that way, and the operands to compare as they are."""
-_MISSING: Final = object()
-_NUMBERS: Final = (int, float, Decimal)
-_INVERTED_BYTES: Final = bytes(range(254, -1, -1)) + b"\0"
-_LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+"""A condition on what text spells; see `typed_text`. Its operand is a comparison or a list
+operator, the operands to compare by value, and the operands to compare as they are stored. A
+comparison uses the latter only for text of another kind than its bound."""
+ABSENT: Final = object()
+"""Stands for the value of a field that an object lacks."""
 
 _NODE_CONDITIONS_MAX: Final = 16
 _NODE_CONDITION_BYTES_MAX: Final = 16 * 1024
@@ -81,8 +79,8 @@ def _decoded(data: bytes) -> Condition:
 
 def _check_by_value(operand: Any) -> None:
     match operand:
-        case [str(name), list(typed), list()] if all(map(_is_scalar, typed)):
-            if name in LIST_OPERATORS or (name in COMPARISONS and len(typed) == 1):
+        case [str(name), list(by_value), list()] if all(map(_is_scalar, by_value)):
+            if name in LIST_OPERATORS or (name in COMPARISONS and len(by_value) == 1):
                 return
     raise ValueError(f"{BY_VALUE} needs an operator and two lists of operands")
 
@@ -107,43 +105,99 @@ def compile_conditions(conditions: Iterable[Condition]) -> Filter:
 
 
 def _compile_condition(field: str, name: str, operand: Any) -> Filter:
-    test = compile_test(name, operand)
-    return lambda fields: test(subject_of(fields, field, name))
+    subject_of, passes = compile_test(name, operand)
+    return lambda fields: passes(subject_of(field_at(fields, field, ABSENT)))
 
 
-def subject_of(fields: Mapping[str, Any], field: str, name: str) -> Any:
-    """Return what an operator looks at: the field's value, or for $exists whether it has one."""
+class Test(NamedTuple):
+    """A condition in two steps, so that a node can keep the result of the first for each row.
+
+    Attributes:
+        subject_of: Given a field's value or ABSENT, returns what the operator looks at. It does
+            not depend on the operand.
+        passes: Tests that subject.
+    """
+
+    subject_of: Callable[[Any], Any]
+    passes: Callable[[Any], bool]
+
+
+def as_stored(value: Any) -> Any:
+    """The subject of the operators that look at the value itself."""
+    return value
+
+
+def _is_present(value: Any) -> bool:
+    return value is not ABSENT
+
+
+def compile_test(name: str, operand: Any) -> Test:
+    """Return the test of a valid operator and operand."""
     if name == EXISTS:
-        return field_at(fields, field, _MISSING) is not _MISSING
-    return field_at(fields, field)
-
-
-def compile_test(name: str, operand: Any) -> Callable[[Any], bool]:
-    """Return a function that tests a `subject_of`. A node calls it for each row of a page."""
-    if name == EXISTS:
-        return partial(operator.eq, bool(operand))
-    if name == "$eq":
-        return partial(operator.eq, operand)
+        return Test(_is_present, partial(operator.eq, bool(operand)))
     if name == BY_VALUE:
-        return _compile_by_value(*operand)
-    return partial(_evaluate_operator, name, operand)
+        name, by_value, plain = operand
+        return Test(typed, compile_by_value(name, list(map(typed, by_value)), plain))
+    if name in COMPARISONS and not isinstance(operand, str):
+        return Test(typed, compile_by_value(name, [typed(operand)], []))
+    return Test(as_stored, _compile_plain(name, operand))
 
 
-def _compile_by_value(name: str, typed: list[Any], plain: list[Any]) -> Callable[[Any], bool]:
-    operands = set(map(_exact, typed))
+def _compile_plain(name: str, operand: Any) -> Callable[[Any], bool]:
+    if compare := COMPARISONS.get(name):
+        return lambda value: isinstance(value, str) and compare(value, operand)
+    if name == CONTAINS:
+        return partial(_has_part, operand)
+    if name == "$eq" and operand is not None:
+        return partial(operator.eq, operand)
+    operands = operand if name in LIST_OPERATORS else [operand]
+    if name in ("$ne", "$nin"):
+        return lambda value: value is not ABSENT and value not in operands
+    return partial(operator.contains, _null_or_absent(operands))
+
+
+def compile_by_value(name: str, by_value: list[Typed], plain: list[Any]) -> Callable[[Typed], bool]:
+    """Return the test of a `BY_VALUE` condition."""
     if name in COMPARISONS:
-        (bound,) = operands
-        return lambda value: _evaluate_operator(name, bound, _exact(value))
+        return _compile_range(COMPARISONS[name], by_value[0], has_text_bound=bool(plain))
+    operands, plain = {(each.kind, each.key) for each in by_value}, _null_or_absent(plain)
+    # As in Python, and as with a plain operand, 1 equals True.
+    operands |= {(Kind.BOOLEAN, key) for kind, key in operands if kind is Kind.NUMBER}
 
-    def is_among(value: Any) -> bool:
-        return value in plain or (_is_scalar(value) and _exact(value) in operands)
+    def is_among(value: Typed) -> bool:
+        return (value.kind, value.key) in operands or value.stored in plain
 
-    return is_among if name == "$in" else lambda value: value is not None and not is_among(value)
+    if name == "$in":
+        return is_among
+    return lambda value: value.stored is not ABSENT and not is_among(value)
 
 
-def _exact(value: Any) -> Any:
-    """A float counts as its digits, so that 0.1 equals "0.10"."""
-    return Decimal(repr(value)) if isinstance(value, float) else comparable(value)
+def _compile_range(
+    compare: Callable[[Any, Any], bool], bound: Typed, *, has_text_bound: bool
+) -> Callable[[Typed], bool]:
+    kind, key, text = bound.kind, bound.key, bound.stored
+    if key is None:  # Such as NaN.
+        return lambda _: False
+    may_compare_text = has_text_bound and isinstance(text, str)
+
+    def is_in_range(value: Typed) -> bool:
+        if value.kind is kind:
+            return compare(value.key, key)
+        return may_compare_text and isinstance(value.stored, str) and compare(value.stored, text)
+
+    return is_in_range
+
+
+def _null_or_absent(operands: list[Any]) -> list[Any]:
+    """None also matches an absent field."""
+    return [*operands, ABSENT] if None in operands else operands
+
+
+def _has_part(part: Any, value: Any) -> bool:
+    """As in PostgreSQL, one element may stand for a list of it, but only at the top level."""
+    if isinstance(value, list) and not isinstance(part, list | dict):
+        return contains(value, [part])
+    return contains(None if value is ABSENT else value, part)
 
 
 def as_fields(value: Any) -> Mapping[str, Any]:
@@ -151,19 +205,6 @@ def as_fields(value: Any) -> Mapping[str, Any]:
     if isinstance(value, dict):
         return value
     return {} if isinstance(value, bytes) else {"value": value}
-
-
-def order_key(value: Any, descending: bool = False) -> tuple[Any, ...]:
-    """Return what a field's value sorts by. None is last in both directions."""
-    if value is None:
-        return (2,)
-    is_text, key = _sort_key(comparable(value))
-    if not descending:
-        return int(is_text), key
-    if not is_text:
-        return 1, key.copy_negate() if isinstance(key, Decimal) else -key  # A minus would round it.
-    # UTF-8 has no byte 0xFF, so the final one puts a text after those that it begins.
-    return 0, key.encode(errors="surrogatepass").translate(_INVERTED_BYTES) + b"\xff"
 
 
 def field_at(value: Any, path: str, default: Any = None) -> Any:
@@ -182,34 +223,3 @@ def contains(value: Any, part: Any) -> bool:
     if isinstance(value, list | tuple) and isinstance(part, list | tuple):
         return all(any(contains(item, wanted) for item in value) for wanted in part)
     return isinstance(value, bool) == isinstance(part, bool) and bool(value == part)
-
-
-def _evaluate_operator(name: str, operand: Any, value: Any) -> bool:
-    if name == CONTAINS:
-        return contains(value, operand)
-    if name == "$ne":
-        return value is not None and bool(value != operand)
-    if name == "$in":
-        return value in operand
-    if name == "$nin":
-        return value is not None and value not in operand
-    if value is None or operand is None:
-        return False
-    if isinstance(operand, _NUMBERS):
-        return bool(COMPARISONS[name](_as_number(value), operand))
-    return bool(COMPARISONS[name](_sort_key(value), _sort_key(operand)))
-
-
-def _as_number(value: Any) -> float | Decimal:
-    """Convert as SQLite's CAST does: text counts as its leading number, or as 0."""
-    if isinstance(value, _NUMBERS):
-        return value
-    match = _LEADING_NUMBER.match(value) if isinstance(value, str) else None
-    return float(match[0]) if match else 0
-
-
-def _sort_key(value: Any) -> tuple[bool, Any]:
-    """Numbers sort before text. Lists and objects sort as their JSON text."""
-    if isinstance(value, list | dict):
-        value = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    return isinstance(value, str), value

@@ -8,11 +8,13 @@ from msgspec import UNSET, UnsetType
 
 from statehouse import AsyncStatehouse, Get, StateResult, TooLargeError
 from statehouse._toolkit.cluster import location_of
+from statehouse._toolkit.selecting import Order, count_records, query_page
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt
 from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
 from statehouse.models import Preview
+from statehouse.models.history import ReadOptions
 
 _SMALL_BYTES_MAX: Final = 64 * 1024
 """Longer values are read in a second step, once their sizes are known to fit in a response."""
@@ -233,7 +235,9 @@ class CountRequest(Body):
     """Records of all agents whose ids have a prefix. `at` cannot be a label.
 
     `where` maps each field to its value, or to an object of the operators `$eq`, `$ne`, `$gt`,
-    `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`.
+    `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`. A range compares two numbers or
+    two times by value, also if a string spells them, and else two strings as text. The bound
+    `{"$date": "2026-01-31T12:00:00Z"}` matches only times.
     """
 
     agent_prefix: str
@@ -249,10 +253,13 @@ class CountRequest(Body):
 
 
 class QueryRequest(CountRequest):
-    """For the next page of the same snapshot, pass `next` as `cursor`."""
+    """For the next page of the same snapshot, pass `next` as `cursor`.
 
-    order_by: Name | None = None
-    descending: bool = False
+    `order_by` is a field or a list of fields. `descending` is for all, or a list with one for each.
+    """
+
+    order_by: Name | list[Name] | None = None
+    descending: bool | list[bool] = False
     limit: Limit = 100
     cursor: str | None = None
 
@@ -270,21 +277,19 @@ class QueryResponse(msgspec.Struct):
 
     records: list[FoundRecord]
     next: str | None
+    served_at: int
 
 
 async def query(caller: Caller, request: QueryRequest) -> QueryResponse:
-    """List the records of many agents by their fields, in the order of one field.
+    """List the records of many agents by their fields.
 
     Agents that the user may not read are left out. A page of large values may have fewer than
     `limit` records, though more follow.
     """
-    rows = await caller.client.query(
-        **request.wanted(),
-        order_by=request.order_by,
-        descending=request.descending,
-        limit=request.limit,
-        cursor=request.cursor,
-        preview_bytes=_SMALL_BYTES_MAX,
+    order = Order(request.order_by, request.descending)
+    options = ReadOptions(preview_bytes=_SMALL_BYTES_MAX)
+    rows, served_at = await query_page(
+        caller.client, request.wanted(), order, request.limit, request.cursor, options
     )
     records = await _complete(caller.client, [(row.agent_id, row.record) for row in rows])
     has_more = len(rows) == request.limit or len(records) < len(rows)
@@ -293,16 +298,19 @@ async def query(caller: Caller, request: QueryRequest) -> QueryResponse:
         for row, record in zip(rows, records, strict=False)
         if record.exists  # Unless just erased.
     ]
-    return QueryResponse(found, rows[len(records) - 1].cursor if has_more else None)
+    return QueryResponse(found, rows[len(records) - 1].cursor if has_more else None, served_at)
 
 
 class CountResponse(msgspec.Struct):
+    """To list the same records, pass `served_at` as `at`."""
+
     count: int
+    served_at: int
 
 
 async def count(caller: Caller, request: CountRequest) -> CountResponse:
     """Count the records that `state/query` would list."""
-    return CountResponse(await caller.client.count(**request.wanted()))
+    return CountResponse(*await count_records(caller.client, request.wanted()))
 
 
 CALLS = [

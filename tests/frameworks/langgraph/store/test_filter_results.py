@@ -1,8 +1,6 @@
 """A filter gives the result of LangGraph's stores, the right one where they fail, or an error."""
 
-import math
 import operator
-import random
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
@@ -13,15 +11,11 @@ import orjson
 import pytest
 from langgraph.store.base import PutOp
 from langgraph.store.postgres import PostgresStore
-from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import InvalidRequestError, Statehouse
 
 WARES = ("wares",)
-TEXTS = ["", "a", "B", "é", "😀", "5", "05", "5.0", "40 kg", " 7", "1e2", "-", "true"]
-TEXTS += ["2026-03-02T09:00:00Z", "2026-03-02T10:00:00+01:00", "2026-03-02", "PT1H"]
-SCALARS = [*TEXTS, 0, 1, -3, 5, 5.0, 0.1, 40, 1e30, True, False]
 ORDERS = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt, "$lte": operator.le}
 OPERATORS = ORDERS | {"$eq": operator.eq, "$ne": operator.ne}
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
@@ -48,30 +42,15 @@ def found(store, filter, **options):
     )
 
 
-def random_clause(rng):
-    operand = rng.choice([*SCALARS, math.inf, -math.inf, math.nan])
-    name = rng.choice([None, *OPERATORS])
-    if name not in ORDERS and rng.random() < 0.1:
-        operand = None
-    return operand if name is None else {name: operand}
-
-
-def test_random_filters_match_the_sqlite_store(store):
-    rng, stored = random.Random(1), [*SCALARS, None, [], [5, "a"], {"k": 5}]
-    values = [{"x": each, "in": {"y": rng.choice(stored)}} for each in stored] + [{}, {"in": 5}]
-    nonempty = 0
-    with SqliteStore.from_conn_string(":memory:") as sqlite:
-        sqlite.setup()
-        for each in (store, sqlite):
-            fill(each, values)
-        for _ in range(400):
-            fields = rng.sample(["x", "in.y", "x.k"], rng.choice([1, 1, 1, 2]))
-            filter = {field: random_clause(rng) for field in fields}
-            query = rng.choice([None] * 7 + ["a"])
-            expected = found(sqlite, filter, query=query)
-            assert found(store, filter, query=query) == expected, filter
-            nonempty += bool(expected)
-    assert nonempty > 150
+@pytest.mark.parametrize("query", [None, "at"])
+def test_a_range_matches_only_what_it_can_compare(store, query):
+    values = ["", "heavy", "12 kg", 12, "12", "2026-03-01", None, [12], True]
+    fill(store, [{"in": {"at": value}} for value in values] + [{}, {"in": 5}])
+    assert found(store, {"in.at": {"$lt": 50}}, query=query) == [3, 4]
+    assert found(store, {"in.at": {"$lt": float("inf")}}, query=query) == [3, 4]
+    assert found(store, {"in.at": {"$lt": NOON}}, query=query) == [5]
+    assert found(store, {"in.at": {"$gt": "4"}}, query=query) == [1, 3, 4]
+    assert found(store, {"in.at": {"$contains": 12}}, query=query) == [3, 7]
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ CONDITIONS = [
 
 
 async def select(served, agent_id="a", prefix="", at=None, **selection):
+    selection = {"compares_by_kind": True, **selection}
     request = {"namespace": "ns", "agent_id": agent_id, "prefix": prefix, "selection": selection}
     result = ScanResponse()
     for message in await served.call("state", "Scan", **request, at=point(at)):
@@ -189,7 +190,7 @@ def sorted_by_n(rows, descending):
     def key(row):
         value = field(row)
         value = json.dumps(value, separators=",:") if isinstance(value, list | dict) else value
-        return isinstance(value, str), value
+        return isinstance(value, str), not isinstance(value, bool), value
 
     present = sorted([row for row in rows if field(row) is not None], key=key, reverse=descending)
     return present + [row for row in rows if field(row) is None]
@@ -344,6 +345,7 @@ async def test_the_pool_counts_its_memory(served):
     selections = [
         {"newest": True, "only_items": True, "conditions": ['["tags","$contains",["w1"]]']},
         {"by_field": {"field": "text", "descending": True}},
+        {"by_field": {"field": "n"}, "then_by": [{"field": "n"}], "conditions": ['["n","$gt",1]']},
         {"keywords": "w1"},
     ]
     for selection in selections:
@@ -410,6 +412,8 @@ async def test_an_invalid_selection_is_rejected(served):
         {"conditions": ['["a","$byValue",["$in",[["secret"]],[]]]']},
         {"by_field": {"field": "x" * 2000}},
         {"by_field": {"field": "x"}, "after": {"value": "secret"}},
+        {"by_field": {"field": "x"}, "then_by": [{"field": "y"}] * 8},
+        {"by_field": {"field": "x"}, "then_by": [{"field": "y"}], "after": {"value": '["secret"]'}},
         {"newest": True, "after": {"value": '"secret"'}},
     ):
         with pytest.raises(CallError) as failure:

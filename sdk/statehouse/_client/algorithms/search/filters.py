@@ -1,6 +1,7 @@
 """Turns a filter, such as `{"status": "open", "amount": {"$gt": 5000}}`, into conditions."""
 
 from collections.abc import Callable, Iterator, Mapping
+from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
@@ -12,11 +13,14 @@ from statehouse._shared.selection.conditions import (
     OPERATORS,
     Condition,
 )
+from statehouse._shared.selection.typed_text import Kind, typed
 from statehouse.errors import InvalidRequestError
 
 LOGICAL_OPERATORS: Final = ("$or", "$and", "$nor", "$not")
 """Those of other databases. Taken for fields, they would match nothing."""
 _AS_LIST_OPERATOR: Final = {"$eq": "$in", "$ne": "$nin"}
+_DATE: Final = "$date"
+"""JSON has no times, so `{"$date": text}` marks a bound as one, as in MongoDB."""
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 
 
@@ -25,12 +29,15 @@ class Operands(NamedTuple):
 
     Attributes:
         stored_form: Given a field and a value, returns the JSON that would be stored.
-        is_typed: Given a value and its stored form, returns whether text is compared with it by
-            what it stands for. See `typed_text`.
+        is_typed: Given a value and its stored form, returns whether it equals all that has its
+            value, such as another spelling of a time. See `typed_text`.
+        is_text: Returns whether a field is declared as text, so that a string is compared with it
+            as text, whatever both spell.
     """
 
     stored_form: Callable[[str, Any], Any]
     is_typed: Callable[[Any, Any], bool]
+    is_text: Callable[[str], bool] = lambda _field: False
 
 
 def conditions_of(filter: Mapping[str, Any] | None, operands: Operands) -> list[Condition]:
@@ -43,7 +50,7 @@ def conditions_of(filter: Mapping[str, Any] | None, operands: Operands) -> list[
     if not isinstance(filter or {}, Mapping):
         raise InvalidRequestError(f"a filter must be a dict of fields, got {filter!r:.60}")
     return [
-        _as_stored(condition, operands)
+        (_range if condition[1] in COMPARISONS else _as_stored)(condition, operands)
         for field, clause in (filter or {}).items()
         for condition in _conditions_on(field, clause)
     ]
@@ -77,29 +84,50 @@ def _has_filters(clause: Any) -> bool:
     return isinstance(clause, _COLLECTIONS)
 
 
-def _as_stored(condition: Condition, operands: Operands) -> Condition:
-    """Give an operand the form of a stored value, and compare typed text by its value."""
-    field, name, operand = condition
-    if name in COMPARISONS and _is_plain_bound(operand):
-        return field, name, operand if isinstance(operand, int) else float(operand)
-    stored = operands.stored_form(field, operand)
-    if name in COMPARISONS and not isinstance(stored, str | int | float):
+def _range(condition: Condition, operands: Operands) -> Condition:
+    """Only a bound that the caller passed as text may be compared as text."""
+    field, name, bound = condition
+    if isinstance(bound, dict) and bound.keys() == {_DATE}:
+        return field, BY_VALUE, [name, [_checked_time(field, bound[_DATE])], []]
+    if isinstance(bound, int):
+        return condition
+    if isinstance(bound, float) or (isinstance(bound, Decimal) and not bound.is_finite()):
+        return field, name, float(bound)
+    stored = operands.stored_form(field, bound)
+    if not isinstance(stored, str | int | float):
         raise InvalidRequestError(
-            f"{name} of {field!r} needs a number, a string or a time, got {operand!r:.60}"
+            f"{name} of {field!r} needs a number, a string or a time, got {bound!r:.60}"
         )
+    if isinstance(bound, Decimal | date | timedelta) or not isinstance(stored, str):
+        return field, BY_VALUE, [name, [stored], []]
+    if typed(stored).kind is Kind.TEXT or operands.is_text(field):
+        return field, name, stored
+    return field, BY_VALUE, [name, [stored], [stored]]
+
+
+def _checked_time(field: str, text: Any) -> Any:
+    if typed(text).kind is not Kind.TIME:
+        raise InvalidRequestError(
+            f"{_DATE} of {field!r} needs a time such as 2026-01-31T12:00:00Z, got {text!r:.60}"
+        )
+    return text
+
+
+def _as_stored(condition: Condition, operands: Operands) -> Condition:
+    """Give an operand the form of a stored value, and compare a typed one by its value."""
+    field, name, operand = condition
+    stored = operands.stored_form(field, operand)
     if name in LIST_OPERATORS:
         pairs = list(zip(operand, stored, strict=True))
     else:
-        pairs = [(operand, stored)] if name in (*COMPARISONS, *_AS_LIST_OPERATOR) else []
-    typed = [form for given, form in pairs if operands.is_typed(given, form)]
-    plain = [form for given, form in pairs if not operands.is_typed(given, form)]
-    if not typed:
+        pairs = [(operand, stored)] if name in _AS_LIST_OPERATOR else []
+    by_value, plain = [], []
+    for given, form in pairs:
+        is_typed = operands.is_typed(given, form)
+        if is_typed and not (isinstance(given, str) and operands.is_text(field)):
+            by_value.append(form)
+        else:
+            plain.append(form)
+    if not by_value:
         return field, name, stored
-    return field, BY_VALUE, [_AS_LIST_OPERATOR.get(name, name), typed, plain]
-
-
-def _is_plain_bound(operand: Any) -> bool:
-    """Beside these, every comparison takes text for a number."""
-    return isinstance(operand, int | float) or (
-        isinstance(operand, Decimal) and not operand.is_finite()
-    )
+    return field, BY_VALUE, [_AS_LIST_OPERATOR.get(name, name), by_value, plain]

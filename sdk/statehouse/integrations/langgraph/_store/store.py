@@ -54,7 +54,7 @@ class _OpResult(NamedTuple):
 class StatehouseStore(SqlReplacement, BaseStore):
     """A LangGraph `BaseStore`. Supports sync and async calls.
 
-    Filters work as in the SQLite store. `query` is a keyword search, or a semantic search if
+    Filters are conditions of a query. `query` is a keyword search, or a semantic search if
     `index` is set. Every method can raise the client's errors.
 
     Args:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Generator, Sequence
+from decimal import Decimal
 from functools import lru_cache, partial
 from itertools import compress
 from sys import getsizeof
@@ -9,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 from statehouse._shared.selection import conditions, store_items
+from statehouse._shared.selection.typed_text import Typed
 
 from statehouse_server.core.model import Kind
 from statehouse_server.core.pages import Column, Page, PageRow, Span, picked
@@ -23,6 +25,9 @@ _PLAIN_FIELD: Final = re.compile(r"[\w .-]{1,100}", re.ASCII)
 """msgspec overlooks a name that the JSON text escapes."""
 _BYTES_BY_MARK: Final = {b"[": 90, b"{": 190, b",": 60, b":": 60}
 """The memory of the decoded object that each of these stands for in JSON."""
+
+_TYPED_BYTES: Final = 80
+"""The memory of a `Typed` and an integer key."""
 
 _OPERAND_BYTES_PER_STEP: Final = 64 * 1024
 """The conditions' length times the rows that are tested without a pause."""
@@ -47,15 +52,15 @@ def value_of(row: PageRow, may_parse_bytes: bool) -> Any:
         return UNREADABLE
 
 
-def field_column(field: str, operator: str, may_parse_bytes: bool) -> Column:
-    """The `conditions.subject_of` each row, or UNREADABLE."""
-    operator = operator if operator == conditions.EXISTS else ""
-    derive = partial(_subjects, field, operator, may_parse_bytes)
-    return Column(("field", field, operator, may_parse_bytes), derive, partial(_size_bytes, field))
+def field_column(field: str, subject_of: Callable[[Any], Any], may_parse_bytes: bool) -> Column:
+    """What a `conditions.Test` looks at in each row, or UNREADABLE."""
+    derive = partial(_subjects, field, subject_of, may_parse_bytes)
+    name = "field", field, subject_of, may_parse_bytes
+    return Column(name, derive, partial(_size_bytes, field))
 
 
 def _subjects(
-    field: str, operator: str, may_parse_bytes: bool, rows: Sequence[PageRow]
+    field: str, subject_of: Callable[[Any], Any], may_parse_bytes: bool, rows: Sequence[PageRow]
 ) -> list[Any]:
     decode_some = _decoder_of(field) if _PLAIN_FIELD.fullmatch(field) else None
     subjects = []
@@ -69,7 +74,7 @@ def _subjects(
                 subjects.append(UNREADABLE)
                 continue
             fields = conditions.as_fields(value)
-        subjects.append(conditions.subject_of(fields, field, operator))
+        subjects.append(subject_of(conditions.field_at(fields, field, conditions.ABSENT)))
     return subjects
 
 
@@ -82,10 +87,14 @@ def _decoder_of(field: str) -> Callable[[bytes], Any]:
 
 def _size_bytes(field: str, rows: Sequence[PageRow], values: list[Any]) -> int:
     size_bytes = getsizeof(field) + 8 * len(values)
+    if typed := [value for value in values if type(value) is Typed]:
+        values = [value.stored for value in typed]
+        size_bytes += _TYPED_BYTES * len(typed)
+        size_bytes += sum([getsizeof(each.key) for each in typed if type(each.key) is Decimal])
     if {list, dict}.isdisjoint(map(type, values)):
         return size_bytes + sum(map(getsizeof, values))
     try:
-        text = msgspec.json.encode([value for value in values if value is not UNREADABLE])
+        text = msgspec.json.encode([value for value in values if type(value) is not object])
     except RecursionError:
         text = b"".join([row.value for row in rows])
     parts = sum(text.count(mark) * part_bytes for mark, part_bytes in _BYTES_BY_MARK.items())
@@ -112,14 +121,22 @@ class Verdicts(NamedTuple):
 class Filter:
     """The conditions of one selection. Raises ValueError if they are invalid."""
 
-    def __init__(self, texts: Sequence[str], *, only_items: bool, may_parse_bytes: bool) -> None:
+    def __init__(
+        self,
+        texts: Sequence[str],
+        compile_test: Callable[[str, Any], conditions.Test],
+        *,
+        only_items: bool,
+        may_parse_bytes: bool,
+    ) -> None:
         decoded = conditions.decode_in_node(texts)
         self.only_items = only_items
         self.may_parse_bytes = may_parse_bytes
         self.has_conditions = bool(decoded)
+        tests = [(field, compile_test(name, operand)) for field, name, operand in decoded]
         self._tests = [
-            (field_column(field, name, may_parse_bytes), conditions.compile_test(name, operand))
-            for field, name, operand in decoded
+            (field_column(field, test.subject_of, may_parse_bytes), test.passes)
+            for field, test in tests
         ]
         self._rows_per_step = max(_OPERAND_BYTES_PER_STEP // (sum(map(len, texts)) or 1), 1)
         self._weight = sum(

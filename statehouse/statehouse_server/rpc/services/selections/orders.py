@@ -1,11 +1,11 @@
 """The selections that need no score: by name, by time, by a field, counts, and paths."""
 
 import json
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import groupby
 from typing import Any, Final
 
-from statehouse._shared.selection import conditions, store_items
+from statehouse._shared.selection import conditions, ordering, store_items
 from statehouse_proto.v2.state_pb2 import Position, Selected
 
 from statehouse_server.core import limits
@@ -13,6 +13,7 @@ from statehouse_server.core.keys import agent_key, agent_of, latest_key, names
 from statehouse_server.core.model import Kind
 from statehouse_server.core.pages import AgentScan, Column, Page, PageRow, Scope, Span, picked
 from statehouse_server.core.pauses import Pause
+from statehouse_server.rpc.services.selections import earlier_clients
 from statehouse_server.rpc.services.selections.filters import UNREADABLE, field_column
 from statehouse_server.rpc.services.selections.source import Best, Hit, Part, Source, Steps
 
@@ -23,7 +24,6 @@ _WINDOW_PART_BYTES: Final = 64 * 1024
 _RANK_BYTES: Final = 100
 _PATHS_PER_PART: Final = 64
 _KEYS_PER_PAUSE: Final = 16
-_to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 _NEWEST_RANKS: Final = Column(
     "newest",
@@ -59,7 +59,7 @@ def newest(source: Source) -> Iterator[Part]:
         yield None
     ranks = search.best.sorted()
     hits = [Hit(rank[1], len(rank) > 2) for rank in ranks]
-    yield from _reply(source, hits, [-rank[0] for rank in ranks])
+    yield from _reply(source, hits, [(-rank[0],) for rank in ranks])
 
 
 class _Newest:
@@ -134,11 +134,13 @@ class _Newest:
 
 
 def by_field(source: Source) -> Iterator[Part]:
-    """Ranks are the order key, the row key and the field's value."""
-    order, after = source.selection.by_field, None
-    column = _field_ranks(order.field, order.descending, source.filter.may_parse_bytes)
+    """Ranks are the order key, the row key and the fields' values."""
+    selection, after = source.selection, None
+    order = ordering.order_of(selection)
+    key_of = ordering.order_key if selection.compares_by_kind else earlier_clients.order_key
+    column = _field_ranks(order, key_of, source.filter.may_parse_bytes)
     if source.after is not None:
-        order_key = conditions.order_key(position_value(source.selection.after), order.descending)
+        order_key = key_of(order, ordering.decode_position(order, selection.after.value))
         after = order_key, latest_key(source.scope.namespace, *source.after) + b"\0"
     best, has_untested = Best(_wanted(source)), False
     for span in source.spans():
@@ -154,31 +156,41 @@ def by_field(source: Source) -> Iterator[Part]:
         yield None
     ranks = best.sorted()
     hits = [Hit(row_key) for _, row_key, _ in ranks]
-    yield from _reply(source, hits, [value for *_, value in ranks], may_skip=not has_untested)
+    yield from _reply(source, hits, [rank[2] for rank in ranks], may_skip=not has_untested)
 
 
-def _field_ranks(field: str, descending: bool, may_parse_bytes: bool) -> Column:
+def _field_ranks(
+    order: ordering.Order,
+    key_of: Callable[[ordering.Order, Sequence[Any]], tuple[Any, ...]],
+    may_parse_bytes: bool,
+) -> Column:
     """Each row's rank, or None if only the client can place it."""
-    values_of = field_column(field, "", may_parse_bytes).derive
+    columns = [field_column(field.name, _sort_value, may_parse_bytes) for field in order]
 
-    def rank(row: PageRow, value: Any) -> tuple[Any, bytes, Any] | None:
-        if value is UNREADABLE:
-            return None
-        try:
-            if isinstance(value, list | dict):
-                value = conditions.order_key(value)[1]  # Its text sorts alike, in less memory.
-        except RecursionError:
-            return None
-        if isinstance(value, str) and len(value) > limits.ORDER_VALUE_CHARS_MAX:
-            return None
-        return conditions.order_key(value, descending), row.row_key, value
+    def derive(rows: Sequence[PageRow]) -> list[Any]:
+        by_row = zip(*[column.derive(rows) for column in columns], strict=True)
+        return [
+            None if UNREADABLE in values else (key_of(order, values), row.row_key, values)
+            for row, values in zip(rows, by_row, strict=True)
+        ]
 
     def size_bytes(rows: Sequence[PageRow], ranks: list[Any]) -> int:
-        texts = [rank[2] for rank in ranks if rank and type(rank[2]) is str]
-        return 3 * _RANK_BYTES * len(rows) + 8 * sum(map(len, texts)) + 4 * len(field)
+        texts = [value for rank in ranks if rank for value in rank[2] if type(value) is str]
+        names_bytes = sum(4 * len(field.name) for field in order)
+        return (
+            (2 + 2 * len(order)) * _RANK_BYTES * len(rows) + 8 * sum(map(len, texts)) + names_bytes
+        )
 
-    name = "order", field, descending, may_parse_bytes
-    return Column(name, lambda rows: list(map(rank, rows, values_of(rows))), size_bytes)
+    return Column(("order", order, key_of, may_parse_bytes), derive, size_bytes)
+
+
+def _sort_value(value: Any) -> Any:
+    try:
+        value = None if value is conditions.ABSENT else ordering.sort_value(value)
+    except RecursionError:
+        return UNREADABLE
+    is_long = isinstance(value, str) and len(value) > limits.ORDER_VALUE_CHARS_MAX
+    return UNREADABLE if is_long else value
 
 
 def count(source: Source) -> Iterator[Part]:
@@ -253,7 +265,7 @@ def _reply(
     if len(hits) > end > 0:
         selected.next.CopyFrom(_position(hits[end - 1].row_key))
         if values:
-            selected.next.value = _to_json(values[end - 1])
+            selected.next.value = ordering.encode_position(values[end - 1])
     yield from hits[selected.skipped : end]
     yield selected
 

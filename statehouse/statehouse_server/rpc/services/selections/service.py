@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
-from statehouse._shared.selection import conditions, words
+from statehouse._shared.selection import conditions, ordering, words
 from statehouse_proto.v2.state_pb2 import (
     NearestRequest,
     NearestResponse,
@@ -106,8 +106,7 @@ def check_selection(request: ScanRequest) -> None:
         raise invalid_argument("a ranking takes neither offset nor after")
     if len(selection.keywords.encode()) > words.QUERY_BYTES_MAX:
         raise invalid_argument(f"keywords may have at most {words.QUERY_BYTES_MAX} bytes")
-    if len(selection.by_field.field.encode()) > limits.NAME_BYTES_MAX:
-        raise invalid_argument(f"the field to order by may have {limits.NAME_BYTES_MAX} bytes")
+    _check_order(ordering.order_of(selection))
     try:
         conditions.decode_in_node(selection.conditions)
         if selection.HasField("after"):
@@ -116,14 +115,21 @@ def check_selection(request: ScanRequest) -> None:
         raise invalid_argument(str(error)) from None
 
 
+def _check_order(order: ordering.Order) -> None:
+    if len(order) > ordering.FIELDS_MAX:
+        raise invalid_argument(f"an order may have at most {ordering.FIELDS_MAX} fields")
+    if any(len(field.name.encode()) > limits.NAME_BYTES_MAX for field in order):
+        raise invalid_argument(f"a field to order by may have {limits.NAME_BYTES_MAX} bytes")
+
+
 def _check_position(selection: Selection, order: str | None) -> None:
     after = selection.after
     if len((after.agent_id + after.key).encode()) > _POSITION_BYTES_MAX:
         raise ValueError("after has names that are too long")
-    if order in ("newest", "by_field"):
-        value = orders.position_value(after)
-        if order == "newest" and type(value) is not int:
-            raise ValueError("after.value is no time in microseconds")
+    if order == "by_field":
+        ordering.decode_position(ordering.order_of(selection), after.value)
+    if order == "newest" and type(orders.position_value(after)) is not int:
+        raise ValueError("after.value is no time in microseconds")
 
 
 def check_nearest(request: NearestRequest) -> None:
@@ -199,6 +205,7 @@ class _Reply:
     def build(self, rows: list[_Found | Selected]) -> ScanResponse:
         response = ScanResponse(served_at=self._at, has_ttls=self._request.with_ttl)
         response.selected.SetInParent()
+        response.selected.compares_by_kind = self._request.selection.compares_by_kind
         for row in rows:
             if isinstance(row, _Found):
                 state.fill_record(message := response.records.add(), row.record.key, row.record)

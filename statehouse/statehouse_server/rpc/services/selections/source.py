@@ -4,6 +4,7 @@ from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
+from statehouse._shared.selection import conditions
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core.keys import agent_key, last_name, names
@@ -11,6 +12,7 @@ from statehouse_server.core.pages import AgentScan, Scope, Span
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.backend import StateView
+from statehouse_server.rpc.services.selections import earlier_clients
 from statehouse_server.rpc.services.selections.filters import Filter
 
 
@@ -42,6 +44,7 @@ class Source:
         self.reader = view.page_reader(at)
         self.filter = Filter(
             selection.conditions,
+            conditions.compile_test if selection.compares_by_kind else earlier_clients.compile_test,
             only_items=selection.only_items,
             may_parse_bytes=selection.only_items or selection.HasField("nearest"),
         )
