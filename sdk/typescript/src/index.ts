@@ -36,7 +36,7 @@ export type {
   ReplayOptions,
   WatchOptions,
 } from "./options.js";
-export type { CountOptions, FoundRecord, QueryOptions } from "./query.js";
+export type { CountOptions, FoundRecord, QueryListing, QueryOptions, Total } from "./query.js";
 export type {
   At,
   Entry,

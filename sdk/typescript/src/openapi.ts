@@ -104,7 +104,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * List the records of many agents by their fields, in the order of one field.
+         * List the records of many agents by their fields.
          * @description Agents that the user may not read are left out. A page of large values may have fewer than
          *     `limit` records, though more follow.
          */
@@ -925,6 +925,8 @@ export interface components {
         /**
          * QueryRequest
          * @description For the next page of the same snapshot, pass `next` as `cursor`.
+         *
+         *     `order_by` is a field or a list of fields. `descending` is for all, or a list with one for each.
          */
         QueryRequest: {
             agent_prefix: string;
@@ -940,9 +942,9 @@ export interface components {
              */
             at?: number | string | null;
             /** @default null */
-            order_by?: string | null;
+            order_by?: string | string[] | null;
             /** @default false */
-            descending?: boolean;
+            descending?: boolean | boolean[];
             /**
              * @description The size of a page.
              * @default 100
@@ -958,6 +960,7 @@ export interface components {
         QueryResponse: {
             records: components["schemas"]["FoundRecord"][];
             next: string | null;
+            served_at: number;
         };
         /**
          * FoundRecord
@@ -973,7 +976,9 @@ export interface components {
          * @description Records of all agents whose ids have a prefix. `at` cannot be a label.
          *
          *     `where` maps each field to its value, or to an object of the operators `$eq`, `$ne`, `$gt`,
-         *     `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`.
+         *     `$gte`, `$lt`, `$lte`, `$in`, `$nin`, `$exists` and `$contains`. A range compares two numbers or
+         *     two times by value, also if a string spells them, and else two strings as text. The bound
+         *     `{"$date": "2026-01-31T12:00:00Z"}` matches only times.
          */
         CountRequest: {
             agent_prefix: string;
@@ -989,9 +994,13 @@ export interface components {
              */
             at?: number | string | null;
         };
-        /** CountResponse */
+        /**
+         * CountResponse
+         * @description To list the same records, pass `served_at` as `at`.
+         */
         CountResponse: {
             count: number;
+            served_at: number;
         };
         /**
          * CommitRequest

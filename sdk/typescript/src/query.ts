@@ -3,7 +3,7 @@ import { parse } from "./json.js";
 import { checkedLimit, Listing, PAGE_SIZE } from "./listing.js";
 import { checkOptions, type Names } from "./option-names.js";
 import { type Entry, pointOf, recordOf, type Value } from "./records.js";
-import { filterOf, idOf, selector } from "./selection.js";
+import { conditionsOf, idOf, selector } from "./selection.js";
 import { CALL_NAMES, type CallOptions, type Transport } from "./transport.js";
 
 /** Which records of the agents are wanted. */
@@ -15,6 +15,9 @@ export interface CountOptions extends CallOptions {
    * For each field, its value, or an object of the operators `$eq`, `$ne`, `$gt`, `$gte`, `$lt`,
    * `$lte`, `$in`, `$nin`, `$exists` and `$contains`. A field may be a dotted path. JSON that is no
    * object has the one field `value`.
+   *
+   * A range compares two numbers or two times by value, also if a string spells them, and else two
+   * strings as text. It matches nothing else, so a `Date` as a bound matches only times and dates.
    */
   where?: Record<string, unknown>;
   /** A commit number or a time. Defaults to the latest state. */
@@ -23,17 +26,33 @@ export interface CountOptions extends CallOptions {
 
 /** Which records are wanted, and in which order. */
 export interface QueryOptions extends CountOptions {
-  /** The field to sort by. Records without it are last. The default is by agent and key. */
-  orderBy?: string | undefined;
-  descending?: boolean | undefined;
+  /**
+   * The field to sort by, or up to 8. Records without a field are last. The default is by agent and
+   * key.
+   */
+  orderBy?: string | readonly string[] | undefined;
+  /** For all fields, or one for each. */
+  descending?: boolean | readonly boolean[] | undefined;
   /** Defaults to all records. */
   limit?: number | undefined;
-  /** Continue after the record with this `cursor`, in its snapshot. */
+  /** Continue after the record with this `cursor`, in its snapshot, which `at` must not contradict. */
   cursor?: string | undefined;
 }
 
 /** A record that a query found. */
 export type FoundRecord<T = Value> = Entry<T> & { agentId: string; cursor: string };
+
+/** The records of a query. */
+export class QueryListing<T> extends Listing<FoundRecord<T>> {
+  /** The commit that was read, once a page has arrived, even an empty one. */
+  servedAt: number | undefined;
+}
+
+/** A count, and the commit that it has read. To list the same records, pass `servedAt` as `at`. */
+export interface Total {
+  count: number;
+  servedAt: number;
+}
 
 const COUNT_NAMES: Names<CountOptions> = {
   ...CALL_NAMES,
@@ -54,15 +73,17 @@ export function query<T>(
   transport: Transport,
   agentPrefix: string,
   options: QueryOptions,
-): Listing<FoundRecord<T>> {
-  return new Listing(async function* () {
+): QueryListing<T> {
+  const listing = new QueryListing<T>(async function* () {
     checkOptions("query", options, QUERY_NAMES);
-    const { orderBy: order_by, descending } = options;
+    const order_by = options.orderBy as string | string[] | undefined;
+    const descending = options.descending as boolean | boolean[] | undefined;
     const wanted = { ...wantedOf(agentPrefix, options), order_by, descending };
     let { cursor } = options;
     for (let remaining = checkedLimit(options.limit); remaining > 0; ) {
       const request = { ...wanted, cursor, limit: Math.min(remaining, PAGE_SIZE) };
-      const { records, next } = await transport.call("state/query", request, options);
+      const { records, next, served_at } = await transport.call("state/query", request, options);
+      listing.servedAt = served_at;
       yield records.map(
         (found) =>
           ({
@@ -76,15 +97,17 @@ export function query<T>(
       remaining -= records.length;
     }
   });
+  return listing;
 }
 
 export async function count(
   transport: Transport,
   agentPrefix: string,
-  options: CountOptions,
-): Promise<number> {
-  checkOptions("count", options, COUNT_NAMES);
-  return (await transport.call("state/count", wantedOf(agentPrefix, options), options)).count;
+  options: CountOptions & { withServedAt?: boolean },
+): Promise<number | Total> {
+  checkOptions("count", options, { ...COUNT_NAMES, withServedAt: true });
+  const answer = await transport.call("state/count", wantedOf(agentPrefix, options), options);
+  return options.withServedAt ? { count: answer.count, servedAt: answer.served_at } : answer.count;
 }
 
 function wantedOf(agentPrefix: string, options: CountOptions) {
@@ -92,7 +115,7 @@ function wantedOf(agentPrefix: string, options: CountOptions) {
     agent_prefix: idOf(agentPrefix, "agentPrefix"),
     key: selector(options, "key"),
     key_prefix: selector(options, "keyPrefix"),
-    where: parse(filterOf(selector(options, "where") ?? {})) as Record<string, unknown>,
+    where: parse(conditionsOf(selector(options, "where") ?? {})) as Record<string, unknown>,
     at: pointOf(options.at),
   };
 }

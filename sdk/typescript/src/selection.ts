@@ -5,7 +5,7 @@
  * user id into a selection of every user's data.
  */
 import { invalidRequest } from "./errors.js";
-import { stringify } from "./json.js";
+import { type Replacer, stringify } from "./json.js";
 
 /** Return the text of an id, which may be a string or a number. */
 export function idOf(value: unknown, name: string): string {
@@ -31,18 +31,30 @@ export function selector<Options extends object, Name extends keyof Options & st
 }
 
 /** Encode a filter, no part of which may be `undefined`. */
-export function filterOf(filter: unknown): string {
+export function filterOf(filter: unknown, replace: Replacer = (part) => part): string {
   if (typeof filter !== "object" || filter === null || Array.isArray(filter)) {
     throw invalidRequest(`a filter must be an object, not ${kindOf(filter)}`);
   }
   return stringify(filter, (part, path) => {
-    if (typeof part !== "object" || part === null) return part;
+    if (typeof part !== "object" || part === null) return replace(part, path);
     const [name] = Object.entries(part).find(([, value]) => value === undefined) ?? [];
     if (name === undefined) return part;
     const field = [...path, name].join(".").toWellFormed();
     throw invalidRequest(
       `the filter's \`${field}\` is undefined; give it a value, or leave it out`,
     );
+  });
+}
+
+const RANGE_OPERATORS = ["$gt", "$gte", "$lt", "$lte"];
+
+/** Encode the conditions of a query or a store. A `Date` as a bound is marked as a time. */
+export function conditionsOf(filter: unknown): string {
+  return filterOf(filter, (part, [field = "", name = "", ...deeper]) => {
+    if (deeper.length > 0 || !RANGE_OPERATORS.includes(String(name))) return part;
+    const bound = (filter as Record<string, Record<string, unknown>>)[field]?.[name];
+    // As a string, it would also be compared with text that is no time, such as "".
+    return bound instanceof Date ? { $date: part } : part;
   });
 }
 

@@ -71,6 +71,20 @@ with statehouse.Statehouse(*sys.argv[1:]) as client:
     const unset = { where: { user: undefined } };
     await expect(client.count("claim/", unset)).rejects.toThrow(InvalidRequestError);
   });
+
+  test("a Date bounds only times, and a count names the commit of its rows", async () => {
+    const client = connect();
+    const dues = ["2026-03-01", "2026-04-01T01:00+02:00", "2026-03-01", "2026-04-01", ""];
+    await client.transact((tx) => dues.map((due, n) => tx.put(`bill/${n}`, "bill", { due, n })));
+    const where = { due: { $lt: new Date("2026-04-01") } };
+    const { count, servedAt } = await client.count("bill/", { where, withServedAt: true });
+    await client.delete("bill/0", "bill");
+    const order = { orderBy: ["due", "n"], descending: [false, true] };
+    const rows = await client.query("bill/", { where, ...order, at: servedAt }).toArray();
+    expect([count, ...rows.map((row) => row.agentId)]).toEqual([3, "bill/2", "bill/0", "bill/1"]);
+    const empty = client.query("none/", { at: servedAt });
+    expect([await empty.toArray(), empty.servedAt]).toEqual([[], servedAt]);
+  });
 });
 
 describe("transact", () => {

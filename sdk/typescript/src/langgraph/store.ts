@@ -12,7 +12,7 @@ import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
 import { checkOptions, type NoOptions } from "../option-names.js";
-import { filterOf, idOf, selector } from "../selection.js";
+import { conditionsOf, idOf, selector } from "../selection.js";
 import { CLIENT_NAMES, type ClientOptions, type Schemas, type Target } from "../transport.js";
 import { WriteKey } from "../write-key.js";
 import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
@@ -176,7 +176,7 @@ export class StatehouseStore extends BaseStore {
     if ("namespacePrefix" in operation) {
       const { limit = 10, offset = 0 } = operation;
       const namespace_prefix = labelsOf(operation.namespacePrefix);
-      const filter = operation.filter == null ? null : filterOf(operation.filter);
+      const filter = operation.filter == null ? null : conditionsOf(operation.filter);
       const query = operation.query?.toWellFormed() ?? null;
       const page = { limit: Math.min(limit, LIMIT_MAX), offset };
       return { op: "search", namespace_prefix, filter, query, ...page, refresh_ttl };

@@ -47,6 +47,13 @@ const unordered = (items: SearchItem[]) =>
   items.map((item) => JSON.stringify(content(item))).sort();
 const keysOf = (items: SearchItem[]) => items.map(({ key }) => key);
 
+it("compares a Date only with times", async () => {
+  const store = new StatehouseStore(connect());
+  for (const due of ["", "2026-03-01", "2026-04-01"]) await store.put(["bills"], due, { due });
+  const filter = { due: { $lt: new Date("2026-04-01") } };
+  expect(keysOf(await store.search(["bills"], { filter }))).toEqual(["2026-03-01"]);
+});
+
 describe("gives the results of InMemoryStore", () => {
   const NAMESPACES = [["a"], ["a", "b"], ["a", "b", "c"], ["a", "é/%"], ["b", "b"], ["c d", "c"]];
   const KEYS = ["k", "", "x/y", "🙂"];
