@@ -131,12 +131,20 @@ def _is_present(value: Any) -> bool:
     return value is not ABSENT
 
 
+def _equality_key(value: Any) -> Any:
+    """A time's key becomes digits, which equal neither a number nor what counts as text."""
+    subject = typed(value)
+    return str(subject.key) if subject.kind is Kind.TIME else subject.key
+
+
 def compile_test(name: str, operand: Any) -> Test:
     """Return the test of a valid operator and operand."""
     if name == EXISTS:
         return Test(_is_present, partial(operator.eq, bool(operand)))
     if name == BY_VALUE:
         name, by_value, plain = operand
+        if name == "$in" and not plain:  # The usual equality, without a Python call for each row.
+            return Test(_equality_key, set(map(_equality_key, by_value)).__contains__)
         return Test(typed, compile_by_value(name, list(map(typed, by_value)), plain))
     if name in COMPARISONS and not isinstance(operand, str):
         return Test(typed, compile_by_value(name, [typed(operand)], []))
@@ -160,12 +168,12 @@ def compile_by_value(name: str, by_value: list[Typed], plain: list[Any]) -> Call
     """Return the test of a `BY_VALUE` condition."""
     if name in COMPARISONS:
         return _compile_range(COMPARISONS[name], by_value[0], has_text_bound=bool(plain))
-    operands, plain = {(each.kind, each.key) for each in by_value}, _null_or_absent(plain)
-    # As in Python, and as with a plain operand, 1 equals True.
-    operands |= {(Kind.BOOLEAN, key) for kind, key in operands if kind is Kind.NUMBER}
+    plain = _null_or_absent(plain)
+    keys = {kind: {each.key for each in by_value if each.kind is kind} for kind in Kind}
+    keys[Kind.BOOLEAN] |= keys[Kind.NUMBER]  # As with a plain operand, 1 equals True.
 
     def is_among(value: Typed) -> bool:
-        return (value.kind, value.key) in operands or value.stored in plain
+        return value.key in keys[value.kind] or value.stored in plain
 
     if name == "$in":
         return is_among
@@ -196,7 +204,7 @@ def _null_or_absent(operands: list[Any]) -> list[Any]:
 def _has_part(part: Any, value: Any) -> bool:
     """As in PostgreSQL, one element may stand for a list of it, but only at the top level."""
     if isinstance(value, list) and not isinstance(part, list | dict):
-        return contains(value, [part])
+        return part in value and contains(value, [part])  # Which tells 1 from True.
     return contains(None if value is ABSENT else value, part)
 
 

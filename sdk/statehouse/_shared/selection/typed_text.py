@@ -48,7 +48,7 @@ class Kind(IntEnum):
     OTHER = 4
 
 
-class Typed(msgspec.Struct, frozen=True, gc=False):
+class Typed(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A JSON value, and what it stands for.
 
     Attributes:

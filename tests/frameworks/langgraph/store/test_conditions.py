@@ -180,7 +180,7 @@ def test_conditions_equal_postgresqls(client, postgres_database, seed):
             descending = [rng.random() < 0.5 for _ in order_by]
             tests = " AND ".join(["true", *(sql for _, sql in conditions.values())])
             order = ", ".join([*map(sql_order, order_by, descending), "id"])
-            statement = f"SELECT id FROM rows WHERE {tests} ORDER BY {order}"  # noqa: S608
+            statement = f"SELECT id FROM rows WHERE {tests} ORDER BY {order}"
             expected = [key for (key,) in postgres.execute(statement)]
 
             wanted = {"where": rng.choice([{}, {}, {}, FILLERS]) | where, "type": Row}

@@ -134,20 +134,20 @@ class _Newest:
 
 
 def by_field(source: Source) -> Iterator[Part]:
-    """Ranks are the order key, the row key and the fields' values."""
+    """Ranks are the parts of the order key, the row key and the fields' values."""
     selection, after = source.selection, None
     order = ordering.order_of(selection)
     key_of = ordering.order_key if selection.compares_by_kind else earlier_clients.order_key
     column = _field_ranks(order, key_of, source.filter.may_parse_bytes)
     if source.after is not None:
         order_key = key_of(order, ordering.decode_position(order, selection.after.value))
-        after = order_key, latest_key(source.scope.namespace, *source.after) + b"\0"
+        after = *order_key, latest_key(source.scope.namespace, *source.after) + b"\0"
     best, has_untested = Best(_wanted(source)), False
     for span in source.spans():
         if span is not None:
             passed, untested = yield from source.filter.test(span)
             ranks = picked(span.page.column(column), passed) if passed else []
-            if None in ranks:
+            if not all(ranks):
                 untested = [*untested, *(n for n, r in zip(passed, ranks, strict=True) if not r)]
                 ranks = list(filter(None, ranks))
             has_untested = has_untested or bool(untested)
@@ -155,8 +155,8 @@ def by_field(source: Source) -> Iterator[Part]:
             best.add(ranks if after is None else [rank for rank in ranks if rank > after])
         yield None
     ranks = best.sorted()
-    hits = [Hit(row_key) for _, row_key, _ in ranks]
-    yield from _reply(source, hits, [rank[2] for rank in ranks], may_skip=not has_untested)
+    hits = [Hit(rank[-2]) for rank in ranks]
+    yield from _reply(source, hits, [rank[-1] for rank in ranks], may_skip=not has_untested)
 
 
 def _field_ranks(
@@ -170,12 +170,12 @@ def _field_ranks(
     def derive(rows: Sequence[PageRow]) -> list[Any]:
         by_row = zip(*[column.derive(rows) for column in columns], strict=True)
         return [
-            None if UNREADABLE in values else (key_of(order, values), row.row_key, values)
+            None if UNREADABLE in values else (*key_of(order, values), row.row_key, values)
             for row, values in zip(rows, by_row, strict=True)
         ]
 
     def size_bytes(rows: Sequence[PageRow], ranks: list[Any]) -> int:
-        texts = [value for rank in ranks if rank for value in rank[2] if type(value) is str]
+        texts = [value for rank in ranks if rank for value in rank[-1] if type(value) is str]
         names_bytes = sum(4 * len(field.name) for field in order)
         return (
             (2 + 2 * len(order)) * _RANK_BYTES * len(rows) + 8 * sum(map(len, texts)) + names_bytes
