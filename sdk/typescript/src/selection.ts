@@ -30,15 +30,15 @@ export function selector<Options extends object, Name extends keyof Options & st
   throw invalidRequest(`\`${name}\` is ${options[name]}; give it a value, or leave it out`);
 }
 
-/** Encode a filter, no part of which may be `undefined`. */
+/** Encode a filter, no part of which may be `undefined`. `replace` sees each of its objects. */
 export function filterOf(filter: unknown, replace: Replacer = (part) => part): string {
   if (typeof filter !== "object" || filter === null || Array.isArray(filter)) {
     throw invalidRequest(`a filter must be an object, not ${kindOf(filter)}`);
   }
   return stringify(filter, (part, path) => {
-    if (typeof part !== "object" || part === null) return replace(part, path);
+    if (typeof part !== "object" || part === null) return part;
     const [name] = Object.entries(part).find(([, value]) => value === undefined) ?? [];
-    if (name === undefined) return part;
+    if (name === undefined) return replace(part, path);
     const field = [...path, name].join(".").toWellFormed();
     throw invalidRequest(
       `the filter's \`${field}\` is undefined; give it a value, or leave it out`,
@@ -50,12 +50,15 @@ const RANGE_OPERATORS = ["$gt", "$gte", "$lt", "$lte"];
 
 /** Encode the conditions of a query or a store. A `Date` as a bound is marked as a time. */
 export function conditionsOf(filter: unknown): string {
-  return filterOf(filter, (part, [field = "", name = "", ...deeper]) => {
-    if (deeper.length > 0 || !RANGE_OPERATORS.includes(String(name))) return part;
-    const bound = (filter as Record<string, Record<string, unknown>>)[field]?.[name];
-    // As a string, it would also be compared with text that is no time, such as "".
-    return bound instanceof Date ? { $date: part } : part;
-  });
+  return filterOf(filter, (part, path) => (path.length === 1 ? withTimes(part as object) : part));
+}
+
+/** As a string, a `Date` would also be compared with text that is no time, such as "". */
+function withTimes(clause: object): object {
+  const times = Object.entries(clause)
+    .filter(([name, bound]) => RANGE_OPERATORS.includes(name) && bound instanceof Date)
+    .map(([name, bound]) => [name, { $date: bound }]);
+  return times.length > 0 ? { ...clause, ...Object.fromEntries(times) } : clause;
 }
 
 /** Describe a wrong value for an error, without quoting any text. */

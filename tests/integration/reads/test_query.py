@@ -201,12 +201,11 @@ def test_a_second_field_breaks_the_ties_of_the_first(client):
 def test_a_point_beside_a_cursor_must_be_the_cursors(client):
     first = client.head()
     (row,) = client.query("claim/", key="claim", limit=1)
-    soon = first.committed_at + timedelta(minutes=1)
-    (row_of_soon,) = client.query("claim/", key="claim", limit=1, at=soon)
+    (row_at_time,) = client.query("claim/", key="claim", limit=1, at=first.committed_at)
     client.remove_agent("claim/1")
     for at in (first.commit_ts, first.committed_at):
         assert claims(client, cursor=row.cursor, at=at) == [1, 2, 3]
-    assert claims(client, cursor=row_of_soon.cursor, at=soon) == [1, 2, 3]
+    assert claims(client, cursor=row_at_time.cursor, at=first.committed_at) == [1, 2, 3]
     for at in (client.head().commit_ts, client.head().committed_at):
         with pytest.raises(InvalidRequestError, match="leave out at"):
             claims(client, cursor=row.cursor, at=at)

@@ -210,7 +210,7 @@ async def _check_point(session: Session, query: Query, cursor: _Cursor) -> None:
         return
     if isinstance(at, datetime):
         if _time_text(at) == cursor.time:
-            return  # It may by now name a later commit, if it was ahead of the cluster's clock.
+            return  # The first page has resolved it.
         request = requests.resolve(scope.namespace, None, scope.at(at), stale=scope.stale)
         at = (await history.resolve(session, request)).commit_ts
     if at != cursor.served_at:

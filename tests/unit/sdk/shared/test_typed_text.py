@@ -1,4 +1,4 @@
-"""What text spells must not depend on the release of Python, as a node and its client may differ."""
+"""What text spells is the same on each Python, as a node and its client may run different ones."""
 
 import pytest
 from statehouse._shared.selection.typed_text import Kind, typed
@@ -21,7 +21,7 @@ def test_a_time_has_one_value_in_each_spelling(clock):
     [
         *["2026-03-01T24:00:00", "2026-03-01T12:00+00:90", "2026-03-01T12:00+24:00"],
         *["2026-03-01T12:00:00.", "2026-03-01x12:00", "2026-W09-7", "2026-02-30", "0000-01-01"],
-        *["1_000", "٧", "NaN", "Infinity", "1e9999999", "9" * 60_000 + "x"],
+        *["1_000", "\u0667", "NaN", "Infinity", "1e9999999", "9" * 60_000 + "x"],
     ],
     ids=lambda text: text[:30],
 )
