@@ -148,9 +148,11 @@ def create_table(postgres, rows):
     postgres.execute("CREATE TABLE rows (id text, doc jsonb)")
     for key, row in rows.items():
         postgres.execute("INSERT INTO rows VALUES (%s, %s)", [key, json.dumps(row)])
+    # PostgreSQL would take the text of the list [7000] for an interval.
     for cast in CASTS.values():
         postgres.execute(
             f"CREATE FUNCTION as_{cast}(value text) RETURNS {cast} LANGUAGE plpgsql AS $$ BEGIN"
+            " IF value LIKE '[%' THEN RETURN NULL; END IF;"
             f" RETURN value::{cast}; EXCEPTION WHEN data_exception THEN RETURN NULL; END $$"
         )
 
