@@ -83,6 +83,26 @@ def test_hits_are_records_with_scores(client, agent_id):
     assert client.search(f"{agent_id}-unknown", "dog") == []
 
 
+DECIDING_WORDS = [
+    ("vitamin D", "Takes vitamin D each morning with breakfast", "Takes vitamin C daily"),
+    ("vitamin A", "Takes vitamin A each morning with breakfast", "Takes a vitamin"),
+    ("size M", "Wears size M in shirts and jackets", "Wears size L"),
+    ("T cell", "Studies the T cell in her laboratory", "Studies the B cell"),
+    ("US office", "Opens the US office next spring", "Opens the UK office"),
+    ("IT department", "Has worked in the IT department since spring", "Left the HR department"),
+]
+
+
+@pytest.mark.usefixtures("ranked_by")
+@pytest.mark.parametrize("spelled", [str, str.lower, str.upper])
+def test_the_word_that_decides_is_kept(client, agent_id, spelled):
+    with client.begin_transaction() as tx:
+        for number, text in enumerate(text for _, *texts in DECIDING_WORDS for text in texts):
+            tx.put(agent_id, f"memory/{number}", text)
+    for query, right, _ in DECIDING_WORDS:
+        assert client.search(agent_id, spelled(query))[0].value == right
+
+
 @pytest.mark.parametrize(
     "options",
     [{"query": None}, {"limit": -1}, {"mode": "semantic"}, {"mode": "x"}, {"embedder": len}],

@@ -89,8 +89,11 @@ def test_a_search_receives_its_hits_with_the_ranking(client, agent_id, builds, r
     assert results[0][0].record.embedding == EMBEDDER.embed(results[0][0].value).embedding
 
 
-@pytest.mark.parametrize("query", ["text 7", "K39", "", "?", "\ud83d text", "text " * 20_000])
+@pytest.mark.parametrize(
+    "query", ["text 7", "K39", "", "?", "\ud83d text", "text " * 20_000, "us text a", "US text"]
+)
 def test_the_nodes_keywords_equal_those_of_an_index(client, agent_id, query):
+    client.put(agent_id, "name", "US text A, and a text for us")
     hits = client.search(agent_id, query)
     assert hits == client.search(agent_id, query, where=lambda _: True)
 

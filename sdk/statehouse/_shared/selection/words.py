@@ -3,6 +3,7 @@
 import math
 import re
 import unicodedata
+from itertools import pairwise
 from typing import Any, Final, Literal, NamedTuple
 
 from statehouse._shared.selection.names import RESERVED
@@ -28,7 +29,14 @@ STOP_WORDS: Final = frozenset(
         was we were what when where which who whom whose why will with would you your""",
     )
 )
-
+_SHORTENED_LETTERS: Final = frozenset("dmst")
+"""Stop words only after an apostrophe, as in "I'd". Elsewhere they name things: "vitamin d"."""
+_SHORTENED: Final = re.compile(r"(?<=\w)['`\u2018\u2019][dmst]\b")
+_OPERATORS: Final = frozenset({"AND", "OR"})
+"""Those of other search engines, which are in capitals without being names."""
+_NAMES_BEFORE_A_WORD: Final = frozenset({"it", "us"})
+_NAMES_AFTER_A_WORD: Final = frozenset({"a", "i"})
+"""Stop words that can be part of a name: "us office", "vitamin a"."""
 
 _UNSPACED_SCRIPTS: Final = {
     "Thai and Lao": "\u0e00-\u0eff",
@@ -57,7 +65,7 @@ class Terms(NamedTuple):
     """What a query looks for."""
 
     words: list[str]
-    """Matched as whole words, after stemming. They contain no FTS5 syntax."""
+    """Matched as whole words, or pairs of them, after stemming. They contain no FTS5 syntax."""
     substrings: list[str]
 
 
@@ -120,19 +128,44 @@ def cut_query(query: str) -> str:
 
 def terms_of(query: str) -> Terms:
     """Split any text into terms. Only a blank query has none."""
-    query = normalize(cut_query(query))
+    query = cut_query(query)
+    stop_words = STOP_WORDS - _SHORTENED_LETTERS - _acronyms_in(query)
+    query = normalize(query)
     without_punctuation = "".join(
-        char if unicodedata.category(char)[0] in "LMN" else " " for char in query
+        char if unicodedata.category(char)[0] in "LMN" else " "
+        for char in _SHORTENED.sub("", query)
     )
     parts = UNSPACED_RUN.split(without_punctuation)
-    words = " ".join(parts[::2]).split()
+    all_words = " ".join(parts[::2]).split()
     # Overlapping pairs of characters stand in for words, as in Lucene's CJKBigramFilter.
     bigrams = [
         run[index : index + 2] for run in parts[1::2] for index in range(max(len(run) - 1, 1))
     ]
-    words = [word for word in words if word not in STOP_WORDS] or ([] if bigrams else words)
+    words = [word for word in all_words if word not in stop_words] or ([] if bigrams else all_words)
     long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
-    return Terms(_limit_terms(words), _limit_terms(long_words + bigrams or words or query.split()))
+    return Terms(
+        _limit_terms(words + _possible_names(all_words, stop_words)),
+        _limit_terms(long_words + bigrams or words or query.split()),
+    )
+
+
+def _acronyms_in(query: str) -> set[str]:
+    """Return the words that stand out by their capitals, such as "IT", in lower case."""
+    words = re.findall("[A-Za-z]+", in_form("NFKC", query))
+    if len(words) > 1 and all(map(str.isupper, words)):
+        return set()
+    return {word.lower() for word in set(words) - _OPERATORS if len(word) > 1 and word.isupper()}
+
+
+def _possible_names(words: list[str], stop_words: frozenset[str]) -> list[str]:
+    """Return pairs such as "vitamin a". They add no hit, but favour one with the same wording."""
+    before, after = _NAMES_BEFORE_A_WORD & stop_words, _NAMES_AFTER_A_WORD
+    return [
+        f"{first} {second}"
+        for first, second in pairwise(words)
+        if (first in before and second not in stop_words)
+        or (second in after and first not in stop_words)
+    ]
 
 
 def _limit_terms(terms: list[str]) -> list[str]:

@@ -52,6 +52,32 @@ def test_a_query_finds_its_text_first(query, key):
     assert ranked(index_of(TEXTS), query)[0][0] == key
 
 
+@pytest.mark.parametrize(
+    "query",
+    ["Who works in IT?", "IT部门", "\uff29\uff34 staff", "the WHO", "grade d", "U.S. staff"],
+)
+def test_a_name_that_looks_like_a_filler_word_finds_a_text_by_itself(query):
+    index = index_of({"1": "IT, WHO, D, U.S.", "2": "HR, UN, C, E.E.C."})
+    assert [key for key, _ in ranked(index, query)] == ["1"]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "Where do I park?",
+        "WHERE DO I PARK?",
+        "A park? Is it a park?",
+        "Can you show us parks?",
+        "I'd park, I\u2019m parked, it's Bo's park, isn't it?",
+        "park AND ride OR walk",
+    ],
+)
+def test_the_filler_words_of_a_question_find_nothing(query):
+    filler = "I'd do what I can, and I'm where it is, or it's a use that won't suit us"
+    index = index_of({"1": "Parks behind the bakery", "2": filler})
+    assert [key for key, _ in ranked(index, query)] == ["1"]
+
+
 @given(st.text(st.characters(), max_size=30))
 def test_any_text_is_a_valid_query_that_matches_itself(text):
     storable = text.encode(errors="replace").decode()
