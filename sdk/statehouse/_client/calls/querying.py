@@ -83,7 +83,7 @@ async def page(
     session: Session, query: Query, order_by: Order, limit: int | None, cursor: str | None
 ) -> Page:
     """Return a page of records."""
-    order = _sort_fields(order_by, query.hint)
+    order = sort_fields(order_by, query.hint)
     request = _request(query, **_order_fields(order))
     time = _time_text(query.at)
     if cursor is not None:
@@ -93,7 +93,7 @@ async def page(
         request = _request(query._replace(at=start.served_at), after=after, **_order_fields(order))
         time = start.time
     limit = sys.maxsize if limit is None else requests.checked_number(limit, "limit")
-    rows = await selection.rows(session, request, _filter(query), 0, limit)
+    rows = await selection.rows(session, request, filter_of(query.where, query.hint), 0, limit)
     found = [_found(row, time, order, query.hint) for row in rows]
     return Page(found, selection.served_at(request))
 
@@ -102,7 +102,7 @@ async def count(session: Session, query: Query) -> Total:
     """Count the records."""
     request = _request(query)
     request.preview_bytes = _COUNTED_BYTES_MAX
-    number = await selection.count(session, request, _filter(query))
+    number = await selection.count(session, request, filter_of(query.where, query.hint))
     return Total(number, selection.served_at(request))
 
 
@@ -124,13 +124,12 @@ def _request(query: Query, **fields: Any) -> state.ScanRequest:
     )
 
 
-def _filter(query: Query) -> selection.Filter:
-    is_text = cache(partial(is_text_field, query.hint))
-    conditions = conditions_of(query.where, Operands(_stored_form, _is_typed, is_text))
+def filter_of(where: Mapping[str, Any] | None, hint: Any = None) -> selection.Filter:
+    """Return what the `where` of a query or a search selects among values of the type `hint`."""
+    is_text = cache(partial(is_text_field, hint))
+    conditions = conditions_of(where, Operands(_stored_form, _is_typed, is_text))
     # A store's filter takes `{}` for no condition, as LangGraph does. Here it is a value.
-    conditions += [
-        (field, "$eq", {}) for field, value in (query.where or {}).items() if value == {}
-    ]
+    conditions += [(field, "$eq", {}) for field, value in (where or {}).items() if value == {}]
     return selection.Filter(conditions)
 
 
@@ -145,7 +144,8 @@ def _is_typed(operand: Any, stored: Any) -> bool:
     return (is_quantity and not isinstance(operand, bool)) or has_time_of_day(stored)
 
 
-def _sort_fields(order: Order, hint: Any) -> ordering.Order:
+def sort_fields(order: Order, hint: Any = None) -> ordering.Order:
+    """Check the order that a caller gave, for values of the type `hint`."""
     names = _field_names(order.fields)
     directions = _directions(order.descending, len(names))
     return tuple(
