@@ -431,6 +431,22 @@ def test_a_search_past_an_erased_record_needs_its_recorded_hits(client):
     assert_refused(rerun(client, decided, partial(search, word="fraud")), "fraud was erased")
 
 
+def test_a_search_with_conditions_is_repeated_in_the_past(client):
+    def search(tx):
+        return [hit.key for hit in tx.search("memory", "hail", where={"amount": {"$gt": 50}})]
+
+    def put(key, amount):
+        client.put("memory", key, {"text": "hail", "amount": amount})
+
+    put("roof", 900)
+    put("car", 20)
+    decided = commit(client, search)
+    put("roof", 20)
+    put("car", 900)
+    run = rerun(client, decided, search)
+    assert (run.result, run.unrecorded) == (["roof"], ())
+
+
 def test_searches_follow_a_memory_through_deletes_and_a_removal(client):
     def search(tx):
         return [(hit.key, round(hit.score, 6)) for hit in tx.search("memory", "hail")]

@@ -105,7 +105,10 @@ def test_the_word_that_decides_is_kept(client, agent_id, spelled):
 
 @pytest.mark.parametrize(
     "options",
-    [{"query": None}, {"limit": -1}, {"mode": "semantic"}, {"mode": "x"}, {"embedder": len}],
+    [
+        *({"query": None}, {"limit": -1}, {"mode": "semantic"}, {"mode": "x"}, {"embedder": len}),
+        *({"where": "pet = dog"}, {"where": []}, {"where": {"pet": {"$like": "dog"}}}),
+    ],
 )
 def test_invalid_arguments_are_rejected(client, agent_id, options):
     with pytest.raises(InvalidRequestError):

@@ -1,6 +1,9 @@
 """A search that the node ranks, and when the client builds an index instead."""
 
 import asyncio
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from functools import partial
 from random import Random
 
 import numpy as np
@@ -8,7 +11,7 @@ import pytest
 from statehouse._client.calls import selection
 from statehouse._client.calls.search import search_index
 from statehouse.errors import PermissionDeniedError
-from statehouse.models import Grant
+from statehouse.models import Embedded, Grant
 
 from statehouse import AsyncStatehouse, Embedder
 from tests.helpers.secure_cluster import SecureCluster
@@ -96,6 +99,44 @@ def test_the_nodes_keywords_equal_those_of_an_index(client, agent_id, query):
     client.put(agent_id, "name", "US text A, and a text for us")
     hits = client.search(agent_id, query)
     assert hits == client.search(agent_id, query, where=lambda _: True)
+
+
+ORDERS = {
+    "a": {"text": "text", "price": Decimal("9.50"), "day": date(2026, 3, 1), "tags": ["gift"]},
+    "b": {"text": "text", "price": 100, "day": date(2026, 4, 1), "to": {"city": "Porto"}},
+    "c": {"text": "text", "price": None, "to": {}},
+    "d": "text",
+    "e": b'{"price": 100}',
+}
+
+
+@pytest.mark.parametrize("mode", ["keyword", "semantic", "hybrid"])
+def test_conditions_select_what_they_do_in_a_query(client, agent_id, builds, mode):
+    embedding = EMBEDDER.embed("text").embedding
+    for key, value in ORDERS.items():
+        client.put(agent_id, f"text/{key}", Embedded(value, embedding))
+    search = partial(client.search, agent_id, "text", embedder=EMBEDDER, mode=mode)
+    for where, expected in [
+        ({"price": {"$gt": 10}}, "b"),
+        ({"price": 9.5}, "a"),
+        ({"day": {"$gte": date(2026, 3, 1), "$lt": datetime(2026, 4, 1, tzinfo=UTC)}}, "a"),
+        ({"to.city": {"$in": ("Porto", "Faro")}}, "b"),
+        ({"to": {}}, "c"),
+        ({"tags": {"$contains": "gift"}}, "a"),
+        ({"price": {"$exists": True}}, "abc"),
+        ({"value": "text"}, "d"),
+    ]:
+        keys = [f"text/{key}" for key in expected]
+        assert [row.key for row in client.query(agent_id, where=where)] == keys
+        unfiltered = search(limit=COUNT + len(ORDERS))
+        assert search(where=where, limit=3) == [hit for hit in unfiltered if hit.key in keys]
+    assert search(where={}) == search()
+    assert len(builds) == (mode == "hybrid")
+
+
+def test_conditions_that_the_node_does_not_take_still_hold(client, agent_id):
+    many = {f"absent{number}": None for number in range(20)} | {"value": "text 399"}
+    assert [hit.key for hit in client.search(agent_id, "text", where=many)] == ["k399"]
 
 
 def test_keywords_need_an_index_only_for_a_large_value(client, agent_id, builds):

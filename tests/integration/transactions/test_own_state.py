@@ -52,12 +52,13 @@ def test_a_search_omits_what_is_deleted_and_shows_what_is_put(statehouse, block)
     assert [(read.key, read.rank) for read in event.reads] == [(third, 2)]
 
 
-def test_a_filter_judges_the_new_value(block):
+@pytest.mark.parametrize("where", [lambda record: record.value["is_open"], {"is_open": True}])
+def test_a_filter_judges_the_new_value(block, where):
     closed = []
     with block:
         block.put("ada", "unrelated", 7)
         for _ in range(5):
-            for hit in block.search("ada", "tea", limit=1, where=lambda r: r.value["is_open"]):
+            for hit in block.search("ada", "tea", limit=1, where=where):
                 block.put("ada", hit.key, hit.value | {"is_open": False})
                 closed.append(hit.key)
     assert sorted(closed) == list("abcd")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Self, overload
 
 from statehouse._client.aio.driver import AsyncRunner
 from statehouse._client.algorithms.search.embedder import Embedder
 from statehouse._client.calls.reads import typed_records
 from statehouse._client.calls.scope import Scope
-from statehouse._client.calls.search.search import Search
+from statehouse._client.calls.search.search import Search, where_function
 from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._values.converter import Default, Value, from_json
@@ -246,7 +246,7 @@ class AsyncTransaction(BaseTransaction):
         limit: int = 10,
         embedder: Embedder | None = None,
         mode: SearchMode | None = None,
-        where: Callable[[StateResult], object] | None = None,
+        where: Mapping[str, Any] | Callable[[StateResult], object] | None = None,
         text: Callable[[StateResult], str | None] | None = None,
         namespace: str | None = None,
     ) -> list[SearchHit]:
@@ -265,7 +265,8 @@ class AsyncTransaction(BaseTransaction):
             limit: The maximum number of hits.
             embedder: The model whose vectors to compare with the query's.
             mode: "keyword", "semantic" or "hybrid".
-            where: A filter on the matching records.
+            where: Conditions as in `query`, or a function. A hit that the transaction has put must
+                pass with both its stored and its new value.
             text: Maps a record to its searchable text.
             namespace: Overrides the transaction's namespace.
 
@@ -276,8 +277,9 @@ class AsyncTransaction(BaseTransaction):
             EmbeddingError: The embedder failed on the query. The transaction stays usable.
         """
         scope = self.namespace if namespace is None else namespace, agent_id
+        selects = where_function(where)
         request = Search(
-            *scope, query, prefix, limit, embedder, mode, text, where, verified=self._verified
+            *scope, query, prefix, limit, embedder, mode, text, selects, verified=self._verified
         )
         return await self._session.run(reading.search, self, request)
 
