@@ -166,6 +166,14 @@ def test_pages_share_one_snapshot(gateway):
     assert [hit["record"]["receipt"]["rank"] for hit in hits] == [2, 3]
 
 
+def test_a_search_takes_the_conditions_of_a_query(gateway):
+    gateway.call("commit", operations=[put("scout", f"k/{n}", {"foxes": n}) for n in range(3)])
+    search = {"agent_id": "scout", "query": "fox", "limit": 1}
+    (hit,) = gateway.call("state/search", **search, where={"foxes": {"$gt": 1}})["hits"]
+    assert hit["record"]["key"] == "k/2"
+    assert gateway.request("state/search", search | {"where": {"foxes": {"$is": 1}}}).status == 400
+
+
 def test_the_pages_of_a_query_share_one_snapshot(gateway):
     claims = [{"amount": 7000}, {"amount": 300}, {"amount": 9000, "scan": "x" * 100_000}]
     puts = [put(f"claim/{n}", "claim", claim) for n, claim in enumerate(claims)]

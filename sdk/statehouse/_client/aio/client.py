@@ -1090,7 +1090,7 @@ class AsyncStatehouse:
         limit: int = 10,
         embedder: Embedder | None = None,
         mode: SearchMode | None = None,
-        where: Callable[[StateResult], object] | None = None,
+        where: Mapping[str, Any] | Callable[[StateResult], object] | None = None,
         text: Callable[[StateResult], str | None] | None = None,
         distinct: Callable[[StateResult], Hashable] | None = None,
         embed_missing: Callable[[StateResult], Sequence[str]] | None = None,
@@ -1099,8 +1099,9 @@ class AsyncStatehouse:
         """Find the records of an agent that best match a query, now or at any point in history.
 
         The same state gives the same hits and scores. The node ranks a keyword or a semantic
-        search. A hybrid search, one with `distinct`, and one of keywords with `text` or `where`
-        scans the prefix into an index in this process, and later ones read only what has changed.
+        search. A hybrid search, one with `distinct`, and one of keywords with a function as `text`
+        or `where` scans the prefix into an index in this process, and later ones read only what
+        has changed.
 
         Args:
             agent_id: The agent.
@@ -1111,7 +1112,8 @@ class AsyncStatehouse:
             embedder: The model whose vectors to compare with the query's.
             mode: "keyword", "semantic" or "hybrid". Defaults to "hybrid" with an embedder, and to
                 "keyword" without one. Only "semantic" omits the records without a vector.
-            where: A filter on the matching records, applied before `limit`. It must not search.
+            where: Conditions on the fields, as in `query`, or a function of a record, which must
+                not search. It filters the matches before `limit` applies.
             text: Maps a record to its searchable text, or to None to leave it out. Defaults to the
                 key and the value's field names, strings and numbers. The index is cached per
                 function, so pass the same pure function each time.
@@ -1138,7 +1140,7 @@ class AsyncStatehouse:
             embedder,
             mode,
             text,
-            where,
+            search.where_function(where),
             distinct,
             verified,
             embed_missing,

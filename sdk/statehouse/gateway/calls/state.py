@@ -194,11 +194,15 @@ async def keys(caller: Caller, request: RangeRequest) -> KeysResponse:
 
 
 class StateSearchRequest(Body):
-    """For the next page, raise `offset`, and pass `served_at` as `at`."""
+    """For the next page, raise `offset`, and pass `served_at` as `at`.
+
+    `where` has conditions as in `state/query`.
+    """
 
     agent_id: Name
     query: str
     prefix: str = ""
+    where: dict[str, Any] = msgspec.field(default_factory=dict)
     at: Point = None
     limit: Limit = 10
     offset: Annotated[int, msgspec.Meta(ge=0, le=10_000)] = 0
@@ -222,7 +226,12 @@ async def search(caller: Caller, request: StateSearchRequest) -> StateSearchResp
     served_at = await commit_at(client, agent_id, request.at)
     limit = request.offset + request.limit
     found = await client.search(
-        agent_id, request.query, prefix=request.prefix, at=served_at, limit=limit
+        agent_id,
+        request.query,
+        prefix=request.prefix,
+        where=request.where,
+        at=served_at,
+        limit=limit,
     )
     hits = [
         Hit(Record.of(client, agent_id, hit.record, rank), hit.score)
