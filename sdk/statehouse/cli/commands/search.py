@@ -9,6 +9,7 @@ from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._values.formatting import format_value_summary
 from statehouse.cli.common import output
 from statehouse.cli.common.settings import Settings, at_option, command, prefix_option
+from statehouse.cli.common.where import where_option
 from statehouse.conversations._threads.redaction import for_display
 
 
@@ -21,6 +22,7 @@ def _search_all_hint() -> str:
 @command("agent")
 @click.argument("query", type=TEXT_OR_EMPTY, nargs=-1, metavar="QUERY...")
 @prefix_option
+@where_option
 @click.option("--limit", type=click.IntRange(1), default=10, help="Maximum number of hits [10].")
 @at_option("Search at this point")
 def search(settings: Settings, agent: str, query: tuple[str, ...], **options: Any) -> None:

@@ -33,3 +33,12 @@ def test_search_without_an_agent_points_to_the_search_of_all_threads(ctl):
 
     assert result.code == 2
     assert " threads --search TEXT" in result.err
+
+
+def test_search_takes_the_conditions_of_query(ctl, client):
+    for key, amount in {"small": 300, "large": 7000}.items():
+        client.put("a", key, {"text": "hail", "amount": amount})
+
+    found = ctl("search", "a", "hail", "--where", '{"amount": {"$lt": 5000}}', "--limit", 1)
+    assert [line.split()[1] for line in found.lines] == ["KEY", "small"]
+    assert ctl("search", "a", "hail", "--where", "amount<5000").code == 2
