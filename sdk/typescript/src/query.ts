@@ -1,9 +1,8 @@
 /** Queries: the records of many agents, by their fields. */
-import { parse } from "./json.js";
 import { checkedLimit, Listing, PAGE_SIZE } from "./listing.js";
 import { checkOptions, type Names } from "./option-names.js";
 import { type Entry, pointOf, recordOf, type Value } from "./records.js";
-import { conditionsOf, idOf, selector } from "./selection.js";
+import { idOf, selector, whereOf } from "./selection.js";
 import { CALL_NAMES, type CallOptions, type Transport } from "./transport.js";
 
 /** Which records of the agents are wanted. */
@@ -115,7 +114,7 @@ function wantedOf(agentPrefix: string, options: CountOptions) {
     agent_prefix: idOf(agentPrefix, "agentPrefix"),
     key: selector(options, "key"),
     key_prefix: selector(options, "keyPrefix"),
-    where: parse(conditionsOf(selector(options, "where") ?? {})) as Record<string, unknown>,
+    where: whereOf(options) ?? {},
     at: pointOf(options.at),
   };
 }

@@ -64,6 +64,11 @@ export interface KeyRange {
 /** What a keyword search covers. */
 export interface SearchRange {
   prefix?: string;
+  /**
+   * Conditions as in `query`, applied before `limit`. A transaction or a step cannot test its own
+   * writes, so its search throws if it finds a key that it has put or incremented.
+   */
+  where?: Record<string, unknown>;
   /** From 1 to 1,000. Defaults to 10. */
   limit?: number | undefined;
   /** The number of better hits to skip. */

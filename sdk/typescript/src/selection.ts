@@ -5,7 +5,7 @@
  * user id into a selection of every user's data.
  */
 import { invalidRequest } from "./errors.js";
-import { type Replacer, stringify } from "./json.js";
+import { parse, type Replacer, stringify } from "./json.js";
 
 /** Return the text of an id, which may be a string or a number. */
 export function idOf(value: unknown, name: string): string {
@@ -59,6 +59,12 @@ function withTimes(clause: object): object {
     .filter(([name, bound]) => RANGE_OPERATORS.includes(name) && bound instanceof Date)
     .map(([name, bound]) => [name, { $date: bound }]);
   return times.length > 0 ? { ...clause, ...Object.fromEntries(times) } : clause;
+}
+
+/** Return the conditions of a search or a query as JSON data, if it has any. */
+export function whereOf(options: { where?: object }): Record<string, unknown> | undefined {
+  const where = selector(options, "where");
+  return where === undefined ? undefined : (parse(conditionsOf(where)) as Record<string, unknown>);
 }
 
 /** Describe a wrong value for an error, without quoting any text. */

@@ -95,6 +95,12 @@ export class WriteBuffer {
     const current = found.flatMap((hit) => {
       const operations = this.#operations.get(addressOf(agentId, hit.key)) ?? [];
       const own = { ...operations.reduce(applied<T>, hit), score: hit.score };
+      if (range.where && own.exists && operations.length > 0) {
+        throw invalidRequest(
+          `key ${JSON.stringify(hit.key)} has an uncommitted value, which \`where\` cannot test;` +
+            " search before you write it, or filter the hits yourself",
+        );
+      }
       return own.exists ? [own as SearchHit<T>] : [];
     });
     const start = (range.offset ?? 0) - (stored.offset ?? 0);

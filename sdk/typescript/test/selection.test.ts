@@ -48,6 +48,7 @@ test.each([{ user: undefined }, { user: { $eq: undefined } }, { user: { id: unde
   "a filter with undefined is rejected: %o",
   async (filter) => {
     await expect(store.search(["memories"], { filter })).rejects.toThrow(InvalidRequestError);
+    await expect(client.search("a", "b", { where: filter })).rejects.toThrow(InvalidRequestError);
     await expect(saver.list({}, { filter }).next()).rejects.toThrow(InvalidRequestError);
   },
 );
