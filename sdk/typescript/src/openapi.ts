@@ -890,12 +890,16 @@ export interface components {
         /**
          * StateSearchRequest
          * @description For the next page, raise `offset`, and pass `served_at` as `at`.
+         *
+         *     `where` has conditions as in `state/query`.
          */
         StateSearchRequest: {
             agent_id: string;
             query: string;
             /** @default  */
             prefix?: string;
+            /** @default {} */
+            where?: Record<string, unknown>;
             /**
              * @description A commit_ts, an RFC 3339 time with an offset, or a label.
              * @default null

@@ -88,20 +88,23 @@ test.each(["transaction", "step"])("a %s's search shows its deletes and puts", a
   await (kind === "step" ? run(new Chat("ben", client).step()) : client.transact(run));
 });
 
-test.each(["transaction", "step"])("a %s's search returns no hit that fails where", async (kind) => {
-  const client = connect();
-  for (const [price, key] of [..."abcd"].entries()) await client.put("ada", key, { tea: price });
-  const range = { where: { tea: { $gte: 2 } }, limit: 1 };
-  expect(await client.search("ada", "tea", range)).toMatchObject([{ key: "c" }]);
-  async function run(block: Pick<StepState, "search" | "put" | "delete">) {
-    block.put("ada", "a", { tea: 1 });
-    block.delete("ada", "c");
-    expect(await block.search("ada", "tea", range)).toMatchObject([{ key: "d" }]);
-    block.put("ada", "d", { tea: 0 });
-    await expect(block.search("ada", "tea", range)).rejects.toThrow("uncommitted value");
-  }
-  await (kind === "step" ? run(new Chat("ben", client).step()) : client.transact(run));
-});
+test.each(["transaction", "step"])(
+  "a %s's search returns no hit that fails where",
+  async (kind) => {
+    const client = connect();
+    for (const [price, key] of [..."abcd"].entries()) await client.put("ada", key, { tea: price });
+    const range = { where: { tea: { $gte: 2 } }, limit: 1 };
+    expect(await client.search("ada", "tea", range)).toMatchObject([{ key: "c" }]);
+    async function run(block: Pick<StepState, "search" | "put" | "delete">) {
+      block.put("ada", "a", { tea: 1 });
+      block.delete("ada", "c");
+      expect(await block.search("ada", "tea", range)).toMatchObject([{ key: "d" }]);
+      block.put("ada", "d", { tea: 0 });
+      await expect(block.search("ada", "tea", range)).rejects.toThrow("uncommitted value");
+    }
+    await (kind === "step" ? run(new Chat("ben", client).step()) : client.transact(run));
+  },
+);
 
 test("a search shows the counts that the commit will store", async () => {
   const client = connect();
