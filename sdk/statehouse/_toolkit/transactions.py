@@ -2,7 +2,7 @@
 
 from statehouse._client.aio.client import AsyncStatehouse
 from statehouse._client.aio.transaction import AsyncTransaction
-from statehouse._client.calls.search.search import where_function as where_function
+from statehouse._client.calls.search_filter import where_function as where_function
 from statehouse._client.calls.transactions import sending
 from statehouse._client.calls.transactions.outside_reads import Agent as Agent
 from statehouse._client.calls.transactions.outside_reads import Block as Block

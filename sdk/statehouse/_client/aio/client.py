@@ -66,6 +66,7 @@ from statehouse._client.calls.past import BoundSession, Past
 from statehouse._client.calls.rerun import Backtest
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search import search
+from statehouse._client.calls.search_filter import where_function
 from statehouse._client.calls.transactions import outside_reads, reading, slips
 from statehouse._client.session import diversion
 from statehouse._client.session.drivers import AsyncSession, open_session
@@ -1140,7 +1141,7 @@ class AsyncStatehouse:
             embedder,
             mode,
             text,
-            search.where_function(where),
+            where_function(where),
             distinct,
             verified,
             embed_missing,

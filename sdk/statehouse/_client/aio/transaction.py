@@ -9,7 +9,8 @@ from statehouse._client.aio.driver import AsyncRunner
 from statehouse._client.algorithms.search.embedder import Embedder
 from statehouse._client.calls.reads import typed_records
 from statehouse._client.calls.scope import Scope
-from statehouse._client.calls.search.search import Search, where_function
+from statehouse._client.calls.search.search import Search
+from statehouse._client.calls.search_filter import where_function
 from statehouse._client.calls.transactions import reading, sending
 from statehouse._client.calls.transactions.transaction import BaseTransaction
 from statehouse._values.converter import Default, Value, from_json

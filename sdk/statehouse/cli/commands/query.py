@@ -124,7 +124,7 @@ def _export(
 
 
 def _all_rows(client: "Statehouse", wanted: dict[str, Any]) -> Iterator[FoundRecord]:
-    """Yield the records by agent and key. The cursor keeps all pages in the first one's snapshot."""
+    """Yield the records by agent and key. The cursor keeps all pages in one snapshot."""
     read_page = partial(
         client.query, **wanted, limit=_EXPORT_PAGE_RECORDS, preview_bytes=_EXPORT_PREVIEW_BYTES
     )

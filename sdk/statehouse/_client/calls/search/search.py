@@ -3,12 +3,12 @@
 Either way the hits are read from the cluster, which checks the caller's permission.
 """
 
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, Final, TypeVar, get_args
+from typing import Final, TypeVar, get_args
 
 from statehouse_proto.v2 import state_pb2 as state
 
@@ -17,13 +17,12 @@ from statehouse._client.algorithms.search.embedder import Embedder
 from statehouse._client.algorithms.search.index import Index, Schema, Unconfirmed
 from statehouse._client.algorithms.search.refusals import BATCH_RECORDS, Unembedded, embed_accepted
 from statehouse._client.algorithms.search.text import key_and_value
-from statehouse._client.calls import querying, reads
+from statehouse._client.calls import reads
 from statehouse._client.calls.search import search_in_node, search_index
 from statehouse._client.calls.search.search_index import SharedIndex, Source, compute
 from statehouse._client.session import diversion
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
-from statehouse._shared.selection import conditions
 from statehouse._values import callbacks
 from statehouse._values.embedding import Embedding
 from statehouse.errors import InvalidRequestError, PermissionDeniedError, StatehouseError
@@ -92,21 +91,6 @@ class Search:
 
     def selects(self, record: StateResult) -> bool:
         return not self.where or bool(callbacks.checked_result(self.where(record), "where"))
-
-
-def where_function(
-    where: Mapping[str, Any] | Callable[[StateResult], object] | None,
-) -> Callable[[StateResult], object] | None:
-    """Return a search's `where` as a function. The node also tests the conditions of a `query`."""
-    if where is None or callable(where):
-        return where
-    if not isinstance(where, Mapping):
-        raise InvalidRequestError(
-            f"where must be a dict of conditions or a function, got {where!r:.60}"
-        )
-    wanted = querying.filter_of(where)
-    is_match = conditions.compile_conditions(wanted.conditions)
-    return hints.Where(lambda record: is_match(wanted.fields_of(record)), wanted.conditions)
 
 
 def check_embedder(embedder: object) -> None:
