@@ -123,6 +123,7 @@ def commands(client, agent):
     yield from ([name, agent] for name in ("tail", "inspect", "blame"))
     yield from (["diff", agent, str(first), "--raw"], ["search", agent, "ada"])
     yield ["watch", agent, "--after=0", "--limit=1", "--verbose"]
+    yield ["query", agent, "--export"]
     yield from ([name, agent, key] for name in ("get", "history", "explain") for key in keys)
 
 
