@@ -24,6 +24,19 @@ _DURATION_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
 _LONE_CAPITAL_M: Final = re.compile(r"[0-9] *M(?![A-Za-z])")
 
 
+class TimeAgo(datetime):
+    """A time that was typed as an age. The same `text` gives a later time in each new command."""
+
+    text: str
+
+    @classmethod
+    def of(cls, text: str, timestamp: datetime) -> "TimeAgo":
+        """Return the time that this text has just been parsed to."""
+        result = cls.combine(timestamp.date(), timestamp.timetz())
+        result.text = text
+        return result
+
+
 def time_in(text: str, now: datetime) -> datetime | None:
     """Parse an ISO 8601 date or time, or an age such as "1h ago". Return None for other text.
 

@@ -20,6 +20,7 @@ from statehouse._shared.selection import ordering
 from statehouse._shared.selection.typed_text import has_time_of_day
 from statehouse._values import codec
 from statehouse._values.declared_fields import is_text_field
+from statehouse._values.times import TimeAgo
 from statehouse.errors import InvalidRequestError
 from statehouse.models.history import ReadOptions
 from statehouse.models.search import FoundRecord
@@ -69,7 +70,7 @@ class _Cursor(msgspec.Struct, array_like=True):
 
     served_at: int
     time: str
-    """The `at` of the first page, if it was a time."""
+    """The `at` of the first page, if it was a time or an age."""
     order: ordering.Order
     agent_id: str
     key: str
@@ -200,6 +201,8 @@ def _found(row: selection.Row, time: str, order: ordering.Order, hint: Any) -> F
 
 
 def _time_text(at: At | None) -> str:
+    if isinstance(at, TimeAgo):  # A repeated "1h ago" counts from the first page.
+        return at.text
     return at.isoformat() if isinstance(at, datetime) else ""
 
 

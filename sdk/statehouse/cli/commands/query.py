@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,10 +11,11 @@ import click
 
 from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._shared.selection import conditions, ordering
-from statehouse._values.formatting import counted, format_value_summary
+from statehouse._values.formatting import AGE, counted, format_value_summary
+from statehouse._values.times import TimeAgo
 from statehouse.cli.common import output
 from statehouse.cli.common.external_sort import sorted_lines
-from statehouse.cli.common.settings import Settings, command, point
+from statehouse.cli.common.settings import Point, Settings, command, point, refuse_unix_time
 from statehouse.cli.common.where import where_option
 from statehouse.conversations._threads.redaction import for_display
 from statehouse.models.search import FoundRecord
@@ -26,6 +28,12 @@ _PAGE_RECORDS: Final = 20
 _EXPORT_PAGE_RECORDS: Final = 1000
 _EXPORT_PREVIEW_BYTES: Final = 16 * 1024
 """An export reads longer values one at a time, which bounds the memory of a page."""
+
+
+def _point_or_age(text: str) -> Point:
+    """Parse `--at` (a click type). An age keeps its text, by which a cursor recognizes it."""
+    at = point(text)
+    return TimeAgo.of(text, at) if isinstance(at, datetime) and AGE.fullmatch(text) else at
 
 
 @command()
@@ -41,7 +49,10 @@ _EXPORT_PREVIEW_BYTES: Final = 16 * 1024
 )
 @click.option("--descending", is_flag=True, help="Put the highest values of those fields first.")
 @click.option(
-    "--at", type=point, help='Query at this point: a commit number, a date, a time or "1h ago".'
+    "--at",
+    type=_point_or_age,
+    metavar="POINT",
+    help='Query at this point: a commit number, a date, a time or "1h ago".',
 )
 @click.option("--limit", type=click.IntRange(1), help=f"Page size [{_PAGE_RECORDS}].")
 @click.option(
@@ -64,6 +75,7 @@ def query(
 
     It covers the agents whose ids begin with AGENT_PREFIX.
     """
+    refuse_unix_time(settings, wanted["at"])
     if count:
         if order_by or descending or limit or cursor or export:
             raise click.UsageError(

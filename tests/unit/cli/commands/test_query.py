@@ -30,11 +30,29 @@ def test_it_pages_through_one_snapshot_and_counts(ctl, client, ts):
     assert ctl("query", "", "--key", "other").lines == ["No record matches."]
 
 
+def test_the_same_age_continues_in_the_snapshot_of_the_first_page(ctl, client):
+    for number in range(3):
+        client.put(f"claim/{number}", "claim", "open")
+    page = (*CLAIMS, "--limit", 1, "-o", "json")
+    cursor, seen = "", []
+    for number in range(3):
+        result = ctl(*page, "--at", "0s ago", "--cursor", cursor)
+        assert result.code == 0, result.err
+        (row,) = json.loads(result.out)
+        cursor = row["cursor"]
+        seen.append((row["agent_id"], row["value"]))
+        client.put(f"claim/{number + 1}", "claim", "paid")
+    assert seen == [(f"claim/{number}", "open") for number in range(3)]
+    other = ctl(*page, "--at", "0.000001s ago", "--cursor", cursor)
+    assert (other.code, "this cursor continues a query at commit" in other.err) == (1, True)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
         (["--where", "status=open"], "it is not JSON"),
         (["--where", "[1]"], "no JSON object"),
+        (["--at", 1_800_000_000], "looks like a Unix time"),
         (["--count", "--limit", 5], "--count takes no"),
         (["--count", "--export"], "--count takes no"),
         (["--export", "--limit", 5], "takes no --limit"),
