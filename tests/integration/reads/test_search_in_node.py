@@ -134,6 +134,24 @@ def test_conditions_select_what_they_do_in_a_query(client, agent_id, builds, mod
     assert len(builds) == (mode == "hybrid")
 
 
+def test_the_asyncio_client_takes_conditions(client, agent_id, builds):
+    for key, value in ORDERS.items():
+        client.put(agent_id, f"text/{key}", value)
+    where = {"price": {"$gt": 10}}
+
+    async def search():
+        async with AsyncStatehouse(",".join(client._config.endpoints)) as other:
+            hits = await other.search(agent_id, "text", where=where, limit=1)
+            assert ([hit.key for hit in hits], builds) == (["text/b"], [])
+            async with other.begin_transaction() as tx:
+                (hit,) = await tx.search(agent_id, "text", where=where)
+                assert hit.key == "text/b"
+                tx.put(agent_id, "text/b", {"price": 1})
+                assert await tx.search(agent_id, "text", where=where) == []
+
+    asyncio.run(search())
+
+
 def test_conditions_that_the_node_does_not_take_still_hold(client, agent_id):
     many = {f"absent{number}": None for number in range(20)} | {"value": "text 399"}
     assert [hit.key for hit in client.search(agent_id, "text", where=many)] == ["k399"]
