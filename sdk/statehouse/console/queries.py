@@ -4,7 +4,7 @@ All reads are stale reads, so any node can serve them, even without a quorum.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
@@ -24,9 +24,11 @@ from statehouse._client.session.downloads import without_large_previews
 from statehouse._toolkit.views import run_in_worker
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
-from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
+from statehouse.conversations import AgentCommit, Conversation, DecodedCommit, Thread
 from statehouse.conversations._threads.deleted import Deletion, find_deletion
 from statehouse.conversations._threads.reading import read_for_display, read_page
+from statehouse.conversations._threads.thread_customers import read_customers
+from statehouse.conversations.customers import CustomerId
 from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse.models import (
     ABSENT,
@@ -132,6 +134,13 @@ class NamespaceView:
         self.client = client.with_options(namespace=namespace, stale=True)
         self.namespace = namespace
         self.head = head
+
+    async def customers_of(self, threads: Sequence[Thread]) -> dict[str, tuple[CustomerId, ...]]:
+        """Return the customers of some listed threads, by agent id."""
+        found = await asyncio.gather(
+            *(read_customers(self.client, t.agent_id, t.metadata, self.head) for t in threads)
+        )
+        return {thread.agent_id: each for thread, each in zip(threads, found, strict=True)}
 
     def of(self, namespace: str) -> "NamespaceView":
         """Return the view of another namespace at the same commit."""

@@ -39,8 +39,6 @@ WRITER_NAME_CHARS_MAX: Final = 256
 
 USERS: Final = "users"
 TENANTS: Final = "tenants"
-UNPROVEN: Final = "context."
-"""Precedes an entry of `TENANTS` that may not be the user's: a clerk's, or a working directory."""
 VECTOR_FIELDS: Final = "vector_fields"
 
 

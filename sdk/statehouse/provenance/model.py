@@ -5,14 +5,14 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 from statehouse._shared import suggestions
 from statehouse._values.formatting import counted
-from statehouse.conversations.customers import CustomerId
+from statehouse.conversations.customers import CustomerId, combined
 from statehouse.conversations.model import Message, ToolCall
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
@@ -735,14 +735,16 @@ class Trace(Model):
         """
         threads_by_user: dict[CustomerId, list[AffectedThread]] = {}
         without_user: dict[str, list[AffectedThread]] = {}
-        for thread in self.threads:
-            users = self._users_of(thread)
+        mentions = [self._users_of(thread) for thread in self.threads]
+        people = combined([user for users in mentions for user in users])
+        for thread, mentioned in zip(self.threads, mentions, strict=True):
+            users = set(mentioned)
             if not users:
                 without_user.setdefault(thread.agent_id, []).append(thread)
             is_shared = len(users) > 1
             for user in users:
                 part = self._part_of(thread, user) if is_shared else thread
-                threads_by_user.setdefault(user, []).append(part)
+                threads_by_user.setdefault(people[user], []).append(part)
 
         customers = []
         for user in sorted(threads_by_user):
@@ -752,10 +754,12 @@ class Trace(Model):
         # The sort is stable, so each exposure keeps the order from above.
         customers.sort(key=lambda customer: _EXPOSURES.index(customer.exposure))
         if self.timeline:
-            customers = sorted(self._with_appearances(customers), key=_customer_order)
+            customers = sorted(self._with_appearances(customers, people), key=_customer_order)
         return tuple(customers)
 
-    def _with_appearances(self, customers: list[Customer]) -> Iterator[Customer]:
+    def _with_appearances(
+        self, customers: list[Customer], people: Mapping[CustomerId, CustomerId]
+    ) -> Iterator[Customer]:
         by_thread: dict[tuple[str, str], list[Appearance]] = {}
         for item in self.timeline:
             by_thread.setdefault((item.place.namespace, item.place.agent_id), []).append(item)
@@ -764,18 +768,20 @@ class Trace(Model):
             for thread in customer.threads:
                 in_thread = by_thread.get((thread.namespace, thread.agent_id), [])
                 own += [
-                    item for item in in_thread if item.customer_id in (customer.customer_id, None)
+                    item
+                    for item in in_thread
+                    if not item.customer_id or people.get(item.customer_id) == customer.customer_id
                 ]
             first = min(own, key=lambda item: time_order(item.time), default=None)
             yield replace(customer, first_appearance=first)
 
-    def _users_of(self, thread: AffectedThread) -> set[CustomerId]:
+    def _users_of(self, thread: AffectedThread) -> list[CustomerId]:
         """Return a thread's users, including earlier ones that the thread no longer lists."""
-        users = set(thread.customer_ids)
+        users = list(thread.customer_ids)
         for answer in (*thread.answers, *thread.unconfirmed_answers, *thread.drafts):
             if answer.customer_id:
-                users.add(answer.customer_id)
-        return users | self._origin_users(thread)
+                users.append(answer.customer_id)
+        return [*users, *self._origin_users(thread)]
 
     def _origin_users(self, thread: AffectedThread) -> set[CustomerId]:
         """Return the users in whose turns of this thread the text first appears."""
@@ -906,7 +912,7 @@ def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
         "is_guess": str(customer.is_guess).lower(),
     }
     if customer.customer_id is not None:
-        row["tenant"] = "/".join(value for _, value in customer.customer_id.tenant)
+        row["tenant"] = customer.customer_id.tenant_text
     if appearance is not None:
         row["appeared_in"] = appearance.kind
         if appearance.time is not None and not appearance.may_be_older:

@@ -84,13 +84,69 @@ def test_each_user_of_a_shared_thread_has_their_own_tenant(client):
     [
         ({"user_id": "7", "tenant": "acme"}, {"user_id": "7", "tenant_id": "acme"}, "acme"),
         ({"user_id": "7", "workspace": "/tmp/a"}, {"user_id": "7", "workspace": "C:\\b"}, ""),
-        ({"user_id": UUID, "org": "acme"}, {"user_id": UUID, "org": "globex"}, "acme"),
+        ({"user_id": UUID, "org": "acme"}, {"user_id": UUID, "org": "globex"}, "acme, globex"),
     ],
 )
 def test_one_person_is_one_customer(client, first, second, tenant):
     ask(client, "first", **first)
     ask(client, "second", **second)
     assert rows_of(client) == [(first["user_id"], tenant, 2)]
+
+
+def test_a_unique_id_shows_every_tenant_of_one_thread(client):
+    for tenant in ("globex", "acme"):
+        ask(client, "moved", user_id=UUID, org=tenant)
+    assert rows_of(client) == [(UUID, "acme, globex", 2)]
+    (customer,) = provenance.trace(client, WORDS, memory="faq/returns").customers
+    assert customer.to_dict()["customer_id"]["tenant"] == {"org": "acme, globex"}
+
+
+OWN, HELPDESK = Context("7", "acme"), Context("clerk", "helpdesk")
+OF_ACME, OF_GLOBEX = Context("clerk", "acme"), Context("clerk", "globex")
+DOUBT = ", may be a clerk's"
+
+
+@pytest.mark.parametrize("is_one_thread", [False, True])
+@pytest.mark.parametrize(
+    ("contexts", "rows"),
+    [
+        ([HELPDESK, OWN], [("acme", 1), ("helpdesk" + DOUBT, 1)]),
+        ([OF_GLOBEX, OWN], [("acme", 1), ("globex" + DOUBT, 1)]),
+        ([OF_ACME, OWN], [("acme", 2)]),
+        ([OF_ACME, OF_ACME], [("acme" + DOUBT, 2)]),
+    ],
+)
+def test_a_clerks_tenant_is_not_shown_as_the_customers(client, contexts, rows, is_one_thread):
+    for index, context in enumerate(contexts):
+        ask(client, "one" if is_one_thread else str(index), context, user_id="7")
+    assert rows_of(client) == [("7", *row) for row in rows]
+
+
+def test_a_clerk_makes_no_second_customer_of_one_whose_config_has_the_tenant(client):
+    for org in ("acme", "globex"):
+        ask(client, f"call-{org}", HELPDESK, user_id="7", org=org)
+        ask(client, f"chat-{org}", user_id="7", org=org)
+    assert rows_of(client) == [("7", "acme", 2), ("7", "globex", 2)]
+
+
+@pytest.mark.parametrize("in_config", [{}, {"workspace": "main"}, {"company": "Ours"}])
+def test_clerks_tenants_still_tell_customers_apart(client, in_config):
+    for context in (OF_ACME, OF_GLOBEX):
+        ask(client, context.tenant, context, user_id="7", **in_config)
+    assert [count for _, _, count in rows_of(client)] == [1, 1]
+
+
+def test_impact_and_the_console_mark_a_clerks_tenant_and_do_not_link_to_it(url, client, capsys):
+    ask(client, "call", HELPDESK, user_id="7")
+    main.run(["--url", url, "--namespace", client.namespace, "impact", "faq/returns"])
+    assert f"user=7 (tenant=helpdesk{DOUBT})" in capsys.readouterr().out
+    with running_console(url) as address:
+        browser = Browser(address)
+        pages = ("threads?", "threads?q=long&", "runs?", "agent?id=call&")
+        for path in (*pages, "impact?id=store/faq&key=:returns&"):
+            page = get(browser, f"/{path}ns={client.namespace}")
+            ((link, name),) = re.findall(r'<a class="user" href="([^"]*)">(.*?)</a>', page)
+            assert (text_of(name), "helpdesk" in link) == (f"7 (helpdesk{DOUBT})", False)
 
 
 def test_the_commands_and_the_console_name_the_tenant(url, client, capsys):

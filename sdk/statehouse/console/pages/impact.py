@@ -11,7 +11,8 @@ from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations import AgentCommit
 from statehouse.conversations._threads import overview
-from statehouse.conversations.customers import customers_in
+from statehouse.conversations._threads.thread_customers import read_customers
+from statehouse.conversations.customers import distinct
 from statehouse.models import Read
 
 READERS_PER_PAGE: Final = 100
@@ -36,7 +37,10 @@ async def show(context: RequestContext) -> Response:
     customers = {}
     for (thread, readers), listed in zip(threads.items(), labels, strict=True):
         reading = [customer for reader in readers for customer in of_turns[reader.commit_ts]]
-        customers[thread] = tuple(dict.fromkeys(reading)) or customers_in(listed.metadata)
+        namespace, name = thread
+        customers[thread] = distinct(reading) or await read_customers(
+            view.of(namespace).client, name, listed.metadata, view.head
+        )
     whole = impact
     if after or impact.next:
         whole = await view.impact(agent_id, key, impact.version, 0, totals.limit_of(context) + 1)

@@ -21,8 +21,9 @@ from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import is_unreadable
 from statehouse.conversations._threads.reading import read_page
 from statehouse.conversations._threads.redaction import redacted_value
+from statehouse.conversations._threads.thread_customers import read_customers
 from statehouse.conversations._threads.threads import labels_at
-from statehouse.conversations.customers import CustomerId, customers_in
+from statehouse.conversations.customers import CustomerId
 from statehouse.conversations.model import (
     CALLING_THREAD,
     IMPORT_REASON,
@@ -303,7 +304,7 @@ async def thread_users(
     """Return a thread's users; none if it has none, or the caller may not read it."""
     with suppress(*_READ_ERRORS):
         _, labels = await labels_at(client, agent_id, at, Labels())
-        return customers_in(labels.redacted().metadata)
+        return await read_customers(client, agent_id, labels.redacted().metadata, at)
     return ()
 
 

@@ -325,6 +325,10 @@ class Decoder(ABC):
         """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""
         return None
 
+    async def clerks_tenants(self, source: Source) -> set[tuple[str, str]]:
+        """Return the tenants in a thread's metadata that may be a clerk's, and not its user's."""
+        return set()
+
     async def run_labels(
         self, source: Source, runs: Sequence[ConversationRun]
     ) -> list[Labels | None]:

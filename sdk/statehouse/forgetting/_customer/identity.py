@@ -23,7 +23,7 @@ from statehouse.conversations._decoding.tagging import (
     grouped,
 )
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.users import TENANT_NAMES, WORKSPACE, is_directory
+from statehouse.conversations.users import TENANT_NAMES, UNPROVEN, WORKSPACE, is_directory
 from statehouse.errors import InvalidRequestError, PermissionDeniedError
 from statehouse.forgetting._customer import memories
 from statehouse.forgetting._customer.attempts import (
@@ -47,7 +47,7 @@ from statehouse.forgetting._customer.thread_history import (
     merge_values,
     user_names,
 )
-from statehouse.memories.store_layout import UNPROVEN, WRITER_NAME_CHARS_MAX, Namespace
+from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX, Namespace
 from statehouse.models.memories import MemoryVersion
 
 _TENANTS_SHOWN: Final = 20

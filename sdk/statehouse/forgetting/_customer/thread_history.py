@@ -8,7 +8,7 @@ the labels: a LangGraph thread's checkpoints, and the `LABELS` keys of any other
 
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
@@ -26,7 +26,7 @@ from statehouse.conversations._decoding.tagging import (
 )
 from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.users import TENANT_NAMES, User, is_directory
-from statehouse.integrations.langgraph._decoder.summary import past_labels
+from statehouse.integrations.langgraph._decoder.summary import past_labels, tenants_of_contexts
 from statehouse.limits import ATTRIBUTE_NAME_BYTES_MAX
 
 PastValues = Mapping[str, Sequence[str]]
@@ -91,7 +91,7 @@ class ThreadHistory:
             checkpoints = await past_labels(client, agent_id)
         runs = [labels for labels, _ in checkpoints]
         sources += [_values_in(run, names) for run in runs]
-        of_context, proven = _tenants_of_contexts(checkpoints)
+        of_context, proven = tenants_of_contexts(checkpoints)
 
         label_versions = []
         if UNINDEXED in agent.values:
@@ -221,27 +221,6 @@ def merge_values(sources: Iterable[PastValues]) -> PastValues:
         for name, values in source.items():
             merged.setdefault(name, []).extend(values)
     return {name: list(dict.fromkeys(values)) for name, values in merged.items()}
-
-
-def _tenants_of_contexts(
-    checkpoints: Iterable[tuple[Labels, Mapping[str, Any]]],
-) -> tuple[set[Pair], set[Pair]]:
-    """Return the tenants that first came from a context, and those that one shows to be the user's.
-
-    A later config shows nothing: the code that continues a thread repeats all its metadata there.
-    """
-    seen: set[Pair] = set()
-    of_context: set[Pair] = set()
-    proven: set[Pair] = set()
-    for labels, context in checkpoints:
-        tenants = {
-            (name, attribute_value(str(context[name]))) for name in context if name in TENANT_NAMES
-        }
-        of_context |= tenants - seen
-        if len(context) > len(tenants):  # See `CONTEXT_USERS`.
-            proven |= tenants
-        seen.update(labels.pairs())
-    return of_context, proven
 
 
 def _values_in(labels: Labels, names: Container[str]) -> PastValues:

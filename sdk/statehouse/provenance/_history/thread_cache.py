@@ -12,7 +12,7 @@ from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read_page
-from statehouse.conversations.customers import CustomerId
+from statehouse.conversations.customers import CustomerId, distinct
 from statehouse.conversations.model import CALLING_THREAD
 from statehouse.errors import (
     InvalidRequestError,
@@ -193,7 +193,7 @@ class ThreadCache:
         found = [customer for turn in history.turns for customer in await self.customers_of(turn)]
         ids = {customer.id for customer in found}
         found += [customer for customer in history.customers if customer.id not in ids]
-        return tuple(dict.fromkeys(found))
+        return distinct(found)
 
     async def abandoned_steps(self, history: ThreadHistory) -> set[str]:
         """Return the ids of the steps that are not on a thread's current branch."""

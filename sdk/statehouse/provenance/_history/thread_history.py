@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._decoding.tagging import Labels
+from statehouse.conversations._decoding.tagging import Labels, Pair
 from statehouse.conversations._threads.generations import commits_by_generation, ends_generation
 from statehouse.conversations._threads.reading import decode_keys
+from statehouse.conversations._threads.thread_customers import read_clerks_tenants
 from statehouse.conversations._threads.threads import labels_at
 from statehouse.conversations.customers import CustomerId, customers_in, has_several_tenants
 from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
@@ -30,6 +31,7 @@ class ThreadIdentity(NamedTuple):
     customers: tuple[CustomerId, ...] = ()
     framework: str = ""
     has_several_tenants: bool = False
+    of_clerks: frozenset[Pair] = frozenset()
 
 
 async def read_generations(latest: Source, agent: Agent, end_ts: int) -> list[ThreadHistory]:
@@ -94,6 +96,7 @@ async def _decode_generation(
         thread_id=identity.thread_id,
         customers=identity.customers,
         has_several_tenants=identity.has_several_tenants,
+        of_clerks=identity.of_clerks,
         turns=turns,
         fork=fork,
         forks=lineage.forks,
@@ -162,6 +165,6 @@ async def identify_thread(client: AsyncStatehouse, agent_id: str, at: int) -> Th
     except (NotFoundError, TrimmedError):
         return None
     metadata = labels.redacted().metadata
-    return ThreadIdentity(
-        thread_id, customers_in(metadata), framework, has_several_tenants(metadata)
-    )
+    of_clerks = await read_clerks_tenants(client, agent_id, metadata, at)
+    customers = customers_in(metadata, of_clerks)
+    return ThreadIdentity(thread_id, customers, framework, has_several_tenants(metadata), of_clerks)

@@ -23,6 +23,7 @@ from statehouse.config import user_metadata
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, attribute_value
 from statehouse.conversations.customers import CustomerId, Tenant, tenant_in
+from statehouse.conversations.users import UNPROVEN
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.summary import labels_of_checkpoints
 from statehouse.integrations.langgraph._decoder.users import StateUser, read_state_users
@@ -61,8 +62,8 @@ async def read_turn_customers(
     def customer(name: str, user_id: str, tenant: Tenant) -> CustomerId:
         """A turn need not repeat the tenant that its thread has."""
         known = listed.get(user_id, CustomerId(name, user_id))
-        values = {name: [value] for name, value in (*known.tenant, *tenant)}
-        return replace(known, tenant=tenant_in(values))
+        values = {name.removeprefix(UNPROVEN): [value] for name, value in (*known.tenant, *tenant)}
+        return replace(known, tenant=tenant_in(values, history.of_clerks))
 
     tenant, field_name = tenant_in(in_config.metadata), user_metadata()[0]
     if turn in field_history.user_by_turn:

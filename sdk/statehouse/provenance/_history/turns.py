@@ -228,6 +228,7 @@ class ThreadHistory:
         thread_id: The framework's id.
         customers: Those that its metadata names.
         has_several_tenants: Whether that names several, so that only a turn shows its own.
+        of_clerks: The tenants in it that may be a clerk's.
         turns: Its turns, oldest first.
         fork: Its fork point, if it is a fork. The commits before that are its parent's.
         forks: The forks that were made of it.
@@ -239,6 +240,7 @@ class ThreadHistory:
     thread_id: str
     customers: tuple[CustomerId, ...]
     has_several_tenants: bool
+    of_clerks: frozenset[tuple[str, str]]
     turns: list[ThreadTurn]
     fork: ForkPoint | None
     forks: tuple[ForkPoint, ...]

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from statehouse._values.names import is_shortened
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._decoding.tagging import Labels, ThreadStatus
+from statehouse.conversations._decoding.tagging import Labels, Pair, ThreadStatus, attribute_value
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.model import ConversationRun, Placeholder, Step
+from statehouse.conversations.users import TENANT_NAMES
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
 from statehouse.integrations.langgraph._decoder.steps import has_work
 from statehouse.integrations.langgraph._format.labels import thread_metadata
@@ -22,7 +23,7 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     stop_of,
 )
-from statehouse.models.state import Get, Scan
+from statehouse.models.state import Get, Scan, StateResult
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse
@@ -62,8 +63,49 @@ async def past_labels(
 
     The labels are empty for a checkpoint whose metadata cannot be read.
     """
+    rows = await readable_versions(client, agent_id, CHECKPOINTS)
+    return await _labels_and_contexts(client, agent_id, rows)
+
+
+async def clerks_tenants(source: Source) -> set[Pair]:
+    """Return the tenants that may be a clerk's, as the first and the latest checkpoint show.
+
+    Those two suffice for a label, because only a clerk who opens a thread gives it a tenant.
+    """
+    prefix = GraphKeys(source.agent_id, "").checkpoints
+    ends = await source.scan([source.prefix(prefix, limit=1, reverse=end) for end in (False, True)])
+    rows = [row for end in ends if not isinstance(end, Placeholder) for row in end]
+    checkpoints = await _labels_and_contexts(source.client, source.agent_id, rows)
+    of_context, proven = tenants_of_contexts(checkpoints)
+    return of_context - proven
+
+
+def tenants_of_contexts(
+    checkpoints: Iterable[tuple[Labels, Mapping[str, Any]]],
+) -> tuple[set[Pair], set[Pair]]:
+    """Return the tenants that first came from a context, and those that one shows to be the user's.
+
+    A later config shows nothing: the code that continues a thread repeats all its metadata there.
+    """
+    seen: set[Pair] = set()
+    of_context: set[Pair] = set()
+    proven: set[Pair] = set()
+    for labels, context in checkpoints:
+        tenants = {
+            (name, attribute_value(str(context[name]))) for name in context if name in TENANT_NAMES
+        }
+        of_context |= tenants - seen
+        if len(context) > len(tenants):  # See `CONTEXT_USERS`.
+            proven |= tenants
+        seen.update(labels.pairs())
+    return of_context, proven
+
+
+async def _labels_and_contexts(
+    client: AsyncStatehouse, agent_id: str, rows: Iterable[StateResult]
+) -> list[tuple[Labels, dict[str, Any]]]:
     found = []
-    for row in await readable_versions(client, agent_id, CHECKPOINTS):
+    for row in rows:
         graph, checkpoint_id = GraphKeys.of_checkpoint(agent_id, row.key)
         checkpoint = checkpoint_of(checkpoint_id, row)
         metadata = await _labelled_metadata(

@@ -184,6 +184,10 @@ class LangGraphDecoder(Decoder):
         """Return the metadata and tags of all checkpoints."""
         return await summary.labels(source)
 
+    async def clerks_tenants(self, source: Source) -> set[tuple[str, str]]:
+        """Return the tenants that came from a `context=`, perhaps with a clerk."""
+        return await summary.clerks_tenants(source)
+
     async def run_labels(
         self, source: Source, runs: Sequence[ConversationRun]
     ) -> list[Labels | None]:

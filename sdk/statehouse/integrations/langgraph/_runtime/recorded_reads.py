@@ -22,7 +22,7 @@ from statehouse._toolkit.cluster import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED
-from statehouse.conversations.users import TENANT_NAMES, is_directory
+from statehouse.conversations.users import TENANT_NAMES, UNPROVEN, is_directory
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.fence import Fence, fence_at_last_value
 from statehouse.integrations.langgraph._format.layout import BACKGROUND_TASKS, NEWEST, GraphKeys
@@ -32,7 +32,7 @@ from statehouse.integrations.langgraph._runtime import context, memory_managers,
 from statehouse.integrations.langgraph._runtime.context import GraphTask, settings_of
 from statehouse.integrations.langgraph._runtime.fences import FencedRun, RunUsers, run_of
 from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs, Task
-from statehouse.memories.store_layout import UNPROVEN, WRITER_NAME_CHARS_MAX
+from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
 
 _logger = logging.getLogger("statehouse")
 
