@@ -48,8 +48,8 @@ class Report(Model):
         is_complete: Whether there are no problems, `check=` confirms that, and the request covers
             the whole customer. One for only some memories, or with tags beside metadata, does not,
             and neither does one that leaves threads. False after a dry run.
-        threads_left: How many threads have the customer's id, but not the request's tags or other
-            metadata. They are no problem. Those of another tenant do not count.
+        threads_left: How many threads have the customer's id, but not the request's tags. They are
+            no problem. Those of another tenant count only if the id is unique.
         erased: What reads back as empty, including what earlier calls with this filter erased.
         selected: What is yet to be erased. Except in a dry run, it was written during the call, or
             it was shared with a customer whom the same call has forgotten.

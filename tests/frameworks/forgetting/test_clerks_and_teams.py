@@ -178,6 +178,18 @@ def test_a_team_whose_threads_are_there_needs_no_decision(client):
     assert stored(client) == {"b", "note-b"}
 
 
+@pytest.mark.parametrize("name", ["team_id", "org_id"])
+@pytest.mark.parametrize(("user", "left"), [(SEVEN, 0), (LONG, 1)])
+def test_another_teams_thread_is_left_of_the_customer_only_for_a_unique_id(
+    client, name, user, left
+):
+    for team in "ab":
+        run(client, team, user | {name: team})
+    report = forget(client, metadata=user | {name: "a"}, check=["ada@example.com"], reason="r")
+    assert (report.threads_left, report.is_complete) == (left, not left)
+    assert stored(client) == {"b"}
+
+
 def test_a_memory_follows_the_decision_about_a_thread_without_a_team(client):
     run(client, "old", SEVEN, folder="notes/7")
     request = {"metadata": SEVEN | {"team_id": "a"}, "memories": ["notes/7"]}

@@ -519,7 +519,7 @@ def test_more_users_than_fit_in_the_attributes_share_one_memory(client):
     [
         (["--tag=web"], 1),
         (["--framework=langgraph"], 1),
-        (["plan=pro"], 1),
+        (["plan=pro"], None),
         (["--since=1h ago"], 0),
         ([], None),
     ],
@@ -560,8 +560,8 @@ def test_a_tag_narrows_only_beside_metadata(client, file):
 
 def test_the_console_is_complete_only_for_the_whole_customer(client, visit):
     for thread, plan in (("a", "free"), ("b", "pro"), ("c", "pro")):
-        say(client, thread, [thread], user_id="lou", plan=plan)
-    listing = visit("/threads", where=["user_id=lou", "plan=pro"], tag="b", since="1h ago")
+        say(client, thread, [thread], user_id=A_LONG_ID, plan=plan)
+    listing = visit("/threads", where=[f"user_id={A_LONG_ID}", "plan=pro"], tag="b", since="1h ago")
     page = visit(link_in(listing.html, "Forget"))
     assert listed_in(page) == (["chat/b", "chat/c"], [])
     result = page.submit(checks=EMAIL, preview="1").submit().text

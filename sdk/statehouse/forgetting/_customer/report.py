@@ -154,7 +154,7 @@ class Report:
         written_by_others: The memories that have the customer's id in their name, and are not in
             `items` because another customer wrote them under their own id.
         threads_left: How many threads have the customer's id, but fail another condition of the
-            filter. Those of other tenants do not count.
+            filter. Those of other tenants count only if the id is unique.
         requests: Those of the threads that read the erased or selected memories. Their failures
             are in `items` too.
         check: None if no text was searched.

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final, get_args
 from urllib.parse import unquote
@@ -12,7 +12,6 @@ from statehouse._values.text_matching import ONE_BYTE_NUMBERS, letters_and_digit
 from statehouse.config import user_metadata
 from statehouse.conversations import ids
 from statehouse.conversations._threads.filters import ThreadFilter
-from statehouse.conversations.users import TENANT_NAMES
 from statehouse.errors import InvalidRequestError
 from statehouse.forgetting._customer.items import Address, Gap, GapKind, Item
 
@@ -77,12 +76,12 @@ def has_customers_id(thread_filter: ThreadFilter, memory: Address) -> bool:
 def whole_customer(thread_filter: ThreadFilter) -> ThreadFilter:
     """Return a filter without any condition that may leave out threads of the customer.
 
-    Only a known name is sure to be a tenant, and a unique id is one person in all of them.
+    Any metadata beside the user is their tenant, but a unique id is one person in all tenants.
     """
-    others = {} if has_unique_id(thread_filter) else other_conditions(thread_filter)
-    tenants = {name: value for name, value in others.items() if name in TENANT_NAMES}
-    where = tuple(map("=".join, (tenants | identifying_conditions(thread_filter)).items()))
-    return without_narrowing(replace(thread_filter, where=where))
+    if has_unique_id(thread_filter):
+        where = tuple(map("=".join, identifying_conditions(thread_filter).items()))
+        return ThreadFilter(where=where)
+    return without_narrowing(thread_filter)
 
 
 def without_narrowing(thread_filter: ThreadFilter) -> ThreadFilter:
