@@ -652,7 +652,9 @@ def test_the_revert_of_a_repair_leaves_a_later_write(visit, bot, post, trace):
     form = finished(visit, post(trace[1], replacement="30 days").submit())
     assert "Repaired 1 memory" in form.text
     bot.store.put(("faq",), "returns", LATER)
-    assert "Reverted 0 memories" in finished(visit, form.submit(having="repair")).text
+    text = finished(visit, form.submit(having="repair")).text
+    assert "Reverted 0 memories" in text
+    assert "have been erased or changed since, or their earlier value is gone: faq/returns" in text
     assert bot.store.get(("faq",), "returns").value == LATER
 
 
