@@ -31,7 +31,7 @@ from tests.frameworks.gateway.gateway_writes import (
     writes,
 )
 from tests.helpers.daemon import running
-from tests.helpers.gateway import running_gateway
+from tests.helpers.gateway import acquire_lease, lease_header, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -60,10 +60,10 @@ def key(request):
     return f"{request.param}{uuid4()}"
 
 
-def send(gateway, request, key):
+def send(gateway, request, key, **headers):
     """Every attempt has another span, as it has in a traced application."""
     span = f"00-{uuid4().hex}-{uuid4().hex[:16]}-01"
-    return gateway.request(*request, idempotency_key=key, traceparent=span)
+    return gateway.request(*request, idempotency_key=key, traceparent=span, **headers)
 
 
 def succeed(gateway, request, key):
@@ -141,6 +141,29 @@ def test_a_repeat_writes_nothing_and_is_told_of_the_first_attempt(gateway, db, w
     check_repeat()
     db.erase(write.subject, everything=True, remove=True, forks=True, **in_background({}))
     check_repeat()
+
+
+@every_write
+def test_a_repeat_is_told_of_the_first_attempt_although_its_lease_is_lost(gateway, db, write, key):
+    send_all(gateway, write.before)
+    lease = lease_header(acquire_lease(gateway, "job"))
+    assert send(gateway, write.request, key, statehouse_lease=lease).status == 200
+    db.leases.revoke("job", "lock")
+    send_all(gateway, write.later)
+    state = state_of(db)
+    repeat = send(gateway, write.request, key, statehouse_lease=lease)
+    assert repeat.status == 200 or repeat.body["reason"] == "AlreadyCommitted", repeat.body
+    assert state_of(db) == state
+
+
+@every_write
+def test_a_first_attempt_under_a_lost_lease_is_told_that_it_wrote_nothing(gateway, db, write, key):
+    send_all(gateway, write.before)
+    lease = lease_header(acquire_lease(gateway, "job"))
+    revoked_at = db.leases.revoke("job", "lock")
+    body = send(gateway, write.request, key, statehouse_lease=lease).body
+    assert (body.get("reason"), body.get("written")) == ("LeaseLost", "no")
+    assert db.head().commit_ts == revoked_at
 
 
 @pytest.mark.parametrize("write", [each for each in WRITES if each.before], ids=str)

@@ -31,7 +31,12 @@ async def use_up(session: Session, namespace: str, key: Key) -> bool:
 
     Returns whether another attempt had committed with it.
     """
-    note_use(key)
+    was_used = await _commit_as_permitted(session, namespace, key)
+    note_use(key)  # Not before: the commit is refused if the request has lost its lease.
+    return was_used
+
+
+async def _commit_as_permitted(session: Session, namespace: str, key: Key) -> bool:
     try:
         return await _commit_nothing(session, namespace, key)
     except errors.PermissionDeniedError:

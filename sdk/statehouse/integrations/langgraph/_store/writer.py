@@ -19,6 +19,7 @@ from statehouse._shared.replicated import markers
 from statehouse._toolkit.batching import batches
 from statehouse._toolkit.repeats import commit_once, take_part_key
 from statehouse._values import codec
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations._base.fence import Fences, commit_memory
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
@@ -154,11 +155,22 @@ class Writer:
             # An erasure has no idempotency key. A deletion that has one sets its bound, so that a
             # repeat spares the values that were written since.
             before = await self._commit([change], idempotency_key)
+            if not await self._was_written_by(change, before):
+                return  # The first attempt found nothing, and only used up its key.
         agent_id, key = change.address
         await erase_values(
             self.client, agent_id, keys=[key], before=before, actor=STORE_ACTOR, reason="store"
         )
         self.attempt.has_written = True
+
+    async def _was_written_by(self, change: Change, commit_ts: int) -> bool:
+        if change.old.row.commit_ts < commit_ts:
+            return True
+        try:
+            row = await self.client.get_state(*change.address, at=commit_ts)
+        except TrimmedError:
+            return True  # The erasure spares later values anyway.
+        return row.committed_at is not None
 
     async def _commit(self, changes: Sequence[Change], key: str | None) -> int:
         # A run may still delete memories once its thread is gone, as when it forgets its user.
