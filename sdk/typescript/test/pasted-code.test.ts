@@ -93,6 +93,22 @@ test("the code of the inbox approves a chat's tool only if told, and once", asyn
   await expectOnePayment(await inboxCode(client), names, { isApproved: true }, paid);
 });
 
+test("the code of the inbox stores nothing in a chat once it has lost its lease", async () => {
+  const client = connect();
+  const execute = () => codeOf(client, ['db.leases.revoke("chat/ben", ".statehouse/resume")']);
+  const tools = { refund: tool({ inputSchema: z.object({}), needsApproval: true, execute }) };
+  script.splice(0, Infinity, { tool: "refund" }, "Done");
+  const chat = new Chat<ModelMessage>("ben", client);
+  const turn = chat.turn();
+  await turn.append([{ role: "user", content: "Refund me" }]);
+  await generateText({ model, tools, messages: await chat.messages(), ...turn.hooks });
+  await turn.finish();
+
+  const names = { Chat, client, generateText, model, tools, isApproved: true };
+  await expect(run(await inboxCode(client), names)).rejects.toMatchObject({ reason: "LeaseLost" });
+  expect(JSON.stringify(await chat.messages())).not.toContain("Done");
+});
+
 test.each([
   ["the inbox", inboxCode],
   ["a fork", forkCode],

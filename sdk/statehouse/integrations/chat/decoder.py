@@ -119,7 +119,7 @@ class ChatDecoder(SessionDecoder):
             for approval_id, name in zip(ids, names, strict=True)
         )
         code = (
-            f"const chat = new Chat({json.dumps(thread.thread_id)}, client);\n"
+            f"const chat = new Chat({json.dumps(thread.thread_id)}, lease.client);\n"
             "const turn = chat.turn(); // Your tools read and write through it.\n"
             f'await turn.append([{{ role: "tool", content: [\n{responses}] }}]);\n'
             "const messages = await chat.messages();\n"
