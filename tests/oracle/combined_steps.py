@@ -458,17 +458,23 @@ class Steps:
             != bool(model.version_with_ttl(agent, key, model.commit_ts))
         ]
         expected = {key: restorable.get(key) for key in different if key in restorable | now}
-        required = [
-            errors.InvalidRequestError for key in expected if model.is_erased(agent, key, at)
-        ]
-        required += [errors.InvalidRequestError] * (prefix == "k/1" and "k/10" in expected)
+        certain, possible = self._deleted_again(agent, at, earlier.keys() - restorable.keys())
+        expected |= dict.fromkeys(certain)
         operation = "partial rollback" if prefix else "rollback"
-        required += self.owner_errors(operation, expected, agent, agent, at)
+
+        def errors_of(keys):
+            found = [errors.InvalidRequestError for key in keys if model.is_erased(agent, key, at)]
+            found += [errors.InvalidRequestError] * (prefix == "k/1" and "k/10" in keys)
+            return found + self.owner_errors(operation, keys, agent, agent, at)
+
+        required = errors_of(expected)
         self.log("restore", agent, "at", at, repr(prefix))
-        client, allowed = self.client(agent), self.trimmed(agent, at)
+        client, allowed = self.client(agent), self.trimmed(agent, at) + errors_of(possible)
         result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), required, allowed)
         if result is not REJECTED:
-            self._check_copies("restore", self._adopt_undo(agent, at), expected)
+            written = self._adopt_undo(agent, at)
+            expected |= dict.fromkeys(possible & written.keys())
+            self._check_copies("restore", written, expected)
             self.check_owned(expected, agent, agent, at)
 
     def revert(self):
@@ -484,7 +490,10 @@ class Steps:
         agent, commit_ts = chosen.name[1], chosen.commit_ts
         keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
         after = model.state(agent, at=commit_ts)
-        keys = [k for k in keys if k in after or not model.has_expired(agent, k, commit_ts - 1)]
+        expired = {k for k in keys if k not in after and model.has_expired(agent, k, commit_ts - 1)}
+        keys = [key for key in keys if key not in expired]
+        certain, possible = self._deleted_again(agent, commit_ts - 1, expired if keys else ())
+        keys += sorted(certain)
         current = [model.record(agent, key) for key in keys]
         required = [errors.ConflictError for record in current if record.commit_ts != commit_ts]
         required += [errors.InvalidRequestError] * (not keys)
@@ -496,11 +505,24 @@ class Steps:
         ]
         required += self.owner_errors("revert", keys, agent, agent, commit_ts - 1)
         allowed = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
+        allowed += [errors.ConflictError] * bool(possible)
         self.log("revert", agent, commit_ts)
         client, before = self.client(agent), model.restorable(agent, "", commit_ts - 1)
         if self.attempt(lambda: client.revert(agent, commit_ts), required, allowed) is not REJECTED:
             written = self._adopt_undo(agent, commit_ts - 1)
+            keys += possible & written.keys()
             self._check_copies("revert", written, {key: before.get(key) for key in keys})
+
+    def _deleted_again(self, agent, at, expired):
+        """The missing keys that an undo in a fork deletes certainly, and those that it may."""
+        model = self.model
+        missing = set(expired) - model.state(agent, "").keys()
+        if not (missing and model.generation(agent).fork):
+            return set(), set()
+        answers = {key: model.base_ran_out(agent, key, (agent, at)) for key in missing}
+        certain = {key for key in missing if answers[key] == {False}}
+        self.counts["key to delete again"] += len(certain)
+        return certain, {key for key in missing if len(answers[key]) > 1}
 
     def _adopt_undo(self, agent, at):
         written = self.adopt_copies(agent, agent, at)

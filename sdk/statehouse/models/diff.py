@@ -360,7 +360,8 @@ class RollbackPlan:
         as_of: The commit_ts of the state that would be undone.
         prefix: Only keys with this prefix were compared.
         changes: The keys to write, each with its record at `at` (`before`) and at `as_of`.
-        expired: The keys whose value at `at` has expired. They are not restored, but deleted.
+        expired: The keys whose value at `at` has expired. They are not restored, but deleted. In a
+            fork that includes a key that was deleted since, so that a merge spares the parent's.
     """
 
     agent_id: str

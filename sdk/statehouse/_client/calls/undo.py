@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import aclosing, suppress
+from os.path import commonprefix
 from typing import Any, Final
 
 from statehouse_proto.v2 import history_pb2
@@ -20,6 +21,7 @@ from statehouse.limits import METADATA_CAUSES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.attributes import Attributes
 from statehouse.models.diff import RollbackPlan
 from statehouse.models.events import ReplayEvent
+from statehouse.models.history import Lineage
 from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.state import At
 
@@ -55,6 +57,8 @@ async def revert(
             f"commit {commit_ts} only deleted values that have expired, such as that of key"
             f" {min(expired)!r}; nothing was written. To bring one back, write it again"
         )
+    deleted_again = await _merged_as_deletions(session, agent, commit_ts - 1, None, expired)
+    keys = sorted([*keys, *deleted_again])
     declarations = await ownership.check_copy(session, "revert", agent, before, keys)
     causes = [commit_ts, *(op.before.commit_ts for op in operations if op.before is not None)]
     tx = begin(_with_defaults(metadata, f"revert of commit {commit_ts}", causes))
@@ -120,13 +124,42 @@ async def plan_rollback(
     differing = sorted([*diff.keys, *retimed], key=lambda change: change.key)
     had_value = [change.key for change in differing if change.before is not None]
     expired = (await reads.lifetimes(session, namespace, agent_id, diff.a, had_value)).expired
-    changes = tuple(
-        change for change in differing if change.after is not None or change.key not in expired
-    )
+    missing = {change.key for change in differing if change.after is None and change.key in expired}
+    settled = missing - await _merged_as_deletions(session, agent, diff.a, diff.b, missing)
+    changes = tuple(change for change in differing if change.key not in settled)
     plan = RollbackPlan(agent_id, diff.a, diff.b, prefix, changes, frozenset(expired))
     if not allows_partial_names:
         partial_names.check(agent_id, prefix, plan.keys)
     return plan
+
+
+async def _merged_as_deletions(
+    session: Session, agent: tuple[str, str], at: int, as_of: int | None, keys: Collection[str]
+) -> set[str]:
+    """Of keys whose value at `at` has expired, return those that a fork lacks for another cause.
+
+    An undo cannot bring such a value back. It deletes the key again, which records that the value
+    ran out. Otherwise a merge would carry the undone deletion to the parent.
+    """
+    if not keys:
+        return set()
+    namespace, agent_id = agent
+    lineage = history_pb2.LineageRequest(namespace=namespace, agent_id=agent_id, without_forks=True)
+    if not (await reads.model(session, lineage, Lineage)).ancestry:
+        return set()
+    # With another agent named, this is a merge's diff, which omits the values that ran out.
+    request = requests.build(
+        history_pb2.DiffRequest,
+        namespace=namespace,
+        agent_id=agent_id,
+        other_agent_id=agent_id,
+        a=at,
+        b=as_of,
+        prefix=commonprefix(list(keys)),  # noqa: RUF071  # keys are not paths
+        with_attachments=True,
+    )
+    diff, _ = await history.diff_with_ttls(session, request)
+    return {change.key for change in diff.keys if change.after is None}.intersection(keys)
 
 
 def _check_key_count(plan: RollbackPlan) -> None:

@@ -74,7 +74,9 @@ def _show_rollback(settings: Settings, plan: RollbackPlan) -> None:
     keys = []
     for change in plan.changes:
         restored = None if change.key in plan.expired else change.before
-        keys.append(KeyChange(change.key, before=change.after, after=restored))
+        is_deleted_again = restored is None and change.after is None
+        current = change.before if is_deleted_again else change.after
+        keys.append(KeyChange(change.key, before=current, after=restored))
     diff = for_display(Diff(settings.namespace, agent, agent, plan.as_of, plan.at, tuple(keys)))
     summary = f"would change {counted(len(keys), 'key')}; nothing was written"
     settings.show(diff.to_dict() | {"commit_ts": None}, "\n".join([*diff.lines(), summary]))

@@ -134,6 +134,12 @@ class Story:
     async def delete(self):
         self.last = await self.client.delete("draft", "k")
 
+    async def delete_and_write(self):
+        async with self.client.begin_transaction() as tx:
+            tx.delete("draft", "k")
+            tx.put("draft", "other", 1)
+        self.last = tx.commit_ts
+
     async def increment(self):
         await self.client.increment("draft", "k")
 
@@ -173,6 +179,11 @@ STORIES = {
     "keep wait other revert": 1,
     "keep wait other revert other revert": 1,
     "other merge keep mark permanent wait rollback": 2,
+    "keep mark delete wait rollback": 1,
+    "keep mark other wait rollback": 1,
+    "keep delete_and_write wait revert": 1,
+    "other merge keep mark delete wait rollback": 2,
+    "keep other mark delete wait rollback": None,
     "other merge keep delete": None,
     "other merge keep same wait": None,
     "keep delete other revert": None,
@@ -191,6 +202,23 @@ def test_a_key_is_unchanged_if_the_value_of_the_merge_base_has_run_out(tmp_path,
             await client.put("draft", "note", "unrelated")
             await client.merge("draft", "main")
             assert await client.get("main", "k") == expected
+
+    run(scenario)
+
+
+def test_a_rollback_deletes_a_missing_key_again_only_for_the_sake_of_a_merge(tmp_path):
+    async def scenario():
+        async with forked(tmp_path) as (client, pass_time):
+            await client.put("main", "k", 1, ttl=HOUR)
+            await client.fork("main", "untouched")
+            at = (await client.head()).commit_ts
+            for agent_id in ("main", "draft"):
+                await client.delete(agent_id, "k")
+            await pass_time(1.1)
+            assert await client.rollback("main", at) is None
+            assert await client.rollback("untouched", at) is None
+            assert await client.rollback("draft", at) is not None
+            assert await client.rollback("draft", at) is None
 
     run(scenario)
 
