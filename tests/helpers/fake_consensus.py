@@ -51,6 +51,7 @@ class FakeConsensus:
         self.barriers = 0
         self.me = Member(settings.name, "uuid-1", "127.0.0.1:1", settings.client_address)
         self.other = Member("n2", "uuid-2", "127.0.0.1:2", "127.0.0.1:22")
+        self._members = ()
         self._status = Status(
             name=settings.name,
             uuid="uuid-1",
@@ -140,6 +141,11 @@ class FakeConsensus:
     def follow(self, leader):
         self.set_status(cluster_id="c1", role=Role.FOLLOWER, term=2, leader=leader, ready=False)
 
+    def be_the_only_member(self):
+        """Otherwise a node that finds corrupt data hands over to n2, which does not exist."""
+        self._members = (self.me,)
+        self.set_status()
+
     def set_full_disks(self, *names):
         """Report these members, and no others, as out of disk space."""
         self.full = names
@@ -148,7 +154,7 @@ class FakeConsensus:
     def set_status(self, **changes):
         members = tuple(
             MemberStatus(member, True, True, 0, has_disk_space=member.name not in self.full)
-            for member in (self.me, self.other)
+            for member in self._members or (self.me, self.other)
         )
         self._status = dataclasses.replace(self._status, members=members, **changes)
         self.on_status(self._status)

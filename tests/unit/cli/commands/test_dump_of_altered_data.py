@@ -58,6 +58,7 @@ def test_a_dump_of_altered_data_fails_and_writes_no_file(tmp_path, capsys, alter
             await client.put("a", "large", b"truth" * 300_000)
             await client.fork("a", "fork")
             await client.put("bystander", "small", "truth")
+            served.consensus.be_the_only_member()
             alter(served.files.store._database)
             assert (await dump(agent_id), file.exists()) == (1, False)
             assert "statehousectl verify" in capsys.readouterr().err
