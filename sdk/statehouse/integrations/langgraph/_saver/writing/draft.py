@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from statehouse.integrations.langgraph._format.layout import Serialized
+from statehouse.integrations.langgraph._runtime.transcript_types import check_values
 from statehouse.integrations.langgraph._saver import message_lists
 from statehouse.integrations.langgraph._saver.checkpoint import Checkpoint, GraphState
 from statehouse.integrations.langgraph._saver.records import Codec
@@ -36,6 +37,7 @@ def dump_changed(codec: Codec, new: Checkpoint, state: GraphState | None) -> dic
 
     A put does this once, before its first call: the next step may edit them while it waits.
     """
+    check_values(new.values.values())
     known = {} if state is None else state.messages
     return {
         name: _dump(codec, value, codec.plaintext_digest(value), known.get(name, {}))
