@@ -200,12 +200,20 @@ def test_links_to_reads_and_causes_keep_their_namespace_and_commit(browser, clie
         assert reason in between(follow(browser, source, label), 'class="headline"', "</p>")
 
 
+def test_a_folder_whose_memories_are_deleted_can_be_erased(browser, client, agent_id):
+    bot = client.with_options(namespace=agent_id)
+    bot.put("store/memories", "ada/:card", {"text": "4111"})
+    bot.delete("store/memories", "ada/:card")
+    browser.wait_for_text("Erase…", f"/memories?ns={agent_id}&in=memories/ada")
+
+
 def test_the_namespace_switcher_keeps_the_filter_but_not_the_page(browser, client, agent_id):
     client.put(agent_id, "k", 1)
     client.with_options(namespace=agent_id).put("a", "k", 1)
     for path, expected in (
         ("/threads?where=a%3D1&where=b%3D2&count=1", "/threads?where=a%3D1&where=b%3D2&"),
         ("/agents?prefix=a&before=9", "/agents?prefix=a&"),
+        ("/memories?in=faq&prefix=a", "/memories?prefix=a&"),
         (f"/key?id={agent_id}&key=k", "/?"),
     ):
         link = html.escape(f"{expected}ns={agent_id}")
