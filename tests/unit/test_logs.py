@@ -10,13 +10,12 @@ from statehouse_server import logs
 
 @pytest.fixture(autouse=True)
 def _restore_logging():
+    """What `configure` changes besides the level and handlers that tests/conftest.py restores."""
     root, node = logging.getLogger(), logging.getLogger(logs.ROOT)
-    before = root.handlers[:], root.level, node.handlers[:], node.level, node.propagate
+    before = root.handlers[:], root.level, node.propagate
     yield
-    root.handlers[:], node.handlers[:] = before[0], before[2]
-    root.setLevel(before[1])
-    node.setLevel(before[3])
-    node.propagate = before[4]
+    root.handlers[:], level, node.propagate = before
+    root.setLevel(level)
 
 
 def capture_log(log_format: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
