@@ -7,8 +7,7 @@ from statehouse._client.session.session import Session
 from statehouse._toolkit.reading import ALL_VALUES, NO_VALUES, Skim, read_skimmed
 from statehouse.errors import HistoryRewrittenError, TrimmedError
 from statehouse_server.core.keys import Table
-from statehouse_server.rpc.services import exchange, skims
-from statehouse_server.rpc.services.selections import service
+from statehouse_server.rpc.services import exchange, one_message, skims
 from statehouse_server.storage import page_pool, pages
 
 from statehouse import AsyncStatehouse, Get, Scan
@@ -165,7 +164,7 @@ def test_a_long_result_takes_several_replies_and_reads_each_page_once(tmp_path, 
             assert set(replies) == {1}
             assert served.files.store.page_pool.counts.misses == 4
 
-    monkeypatch.setattr(service, "_SHORT_S", 60)
+    monkeypatch.setattr(one_message, "_SHORT_S", 60)
     run(scenario)
 
 
