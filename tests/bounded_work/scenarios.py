@@ -60,8 +60,6 @@ READS_OF_AN_AGENT = {
     "state.Scan with TTLs": {"with_ttl": True},
     "state.Scan packed": {"with_ttl": True, "packed": True},
     "state.Scan recent": {"recent": True, "page": {"limit": 3}},
-    "state.Nearest": NEAREST,
-    "state.Nearest early": NEAREST | {"at": AT_EARLY, "conditions": ['["absent","$eq",1]']},
     "state.GetAttributes": {},
     "state.ListAttributeHistory by name": {},
     "state.FindMemories by address": {},

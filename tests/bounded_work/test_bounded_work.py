@@ -65,7 +65,6 @@ EXCEPTIONS = {
         "state.ReadMany skim * the fork",
         "state.ReadMany skim early *",
         "state.Scan * across agents*",
-        "state.Nearest *",
     ],
     # The stored results of that level have not expired yet.
     histories.pins_of_an_earlier_level: ["state.Commit out of order"],

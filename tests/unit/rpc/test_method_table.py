@@ -59,7 +59,6 @@ VALID_FIELDS = {
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "key": "k"}]},
     "Commit": {"operations": [operation("a", "k", None)]},
     "FindText": {"texts": ["x"]},
-    "Nearest": {"vector": b"\1\0", "limit": 1},
     "Impact": {"version": 1},
     "Activity": {"columns": 1},
     "PreviewErasure": {"erasure": {"key": "k"}},

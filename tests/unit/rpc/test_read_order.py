@@ -50,7 +50,6 @@ FIELDS = {
     "IdleAgents": {"agent_ids": ["a"], "since": {"time_us": START_US + HOUR_US}},
     "Impact": {"version": 1},
     "ListAttributeHistory": {"agent_id": "", "where": [{"name": "status", "value": "done"}]},
-    "Nearest": {"vector": b"\1\0", "limit": 10},
     "PreviewErasure": {"erasure": {"key": "k"}},
     "PreviewRule": {"rule": {"versions": 1}},
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "prefix": ""}]},

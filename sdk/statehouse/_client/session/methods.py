@@ -73,7 +73,7 @@ TRAITS: Final = {
         "ListAgents ListNamespaces ListLeases Resolve Activity ListLabels Lineage"
         " GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess ReplayAccess"
         " PreviewErasure ListErasures Status GetLoad CopyState RecordBackup GetAttributes"
-        " FindAgents FindText GetIdempotencyKey ListOwnerships Nearest IdleAgents"
+        " FindAgents FindText GetIdempotencyKey ListOwnerships IdleAgents"
         " RecordErasureExport"
     ),
     **_reads("WaitForLease RecordThreadExpiry", is_traced=False),

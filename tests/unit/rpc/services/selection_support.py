@@ -1,4 +1,4 @@
-"""Shared by the tests of selections, skims and Nearest."""
+"""Shared by the tests of selections and skims."""
 
 import asyncio
 import json

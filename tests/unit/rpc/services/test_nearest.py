@@ -1,4 +1,4 @@
-"""Nearest, through the gRPC API of a real node."""
+"""Selections by vectors, through the gRPC API of a real node."""
 
 import asyncio
 import json
@@ -15,7 +15,17 @@ from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from tests.helpers.served_node import fork, operation
 from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
 
-REQUEST = {"namespace": "ns", "agent_id": "a", "models": ["m"], "limit": 10}
+
+def scan(agent_id="a", prefix="", at=None, conditions=(), **ranking):
+    ranking = {"vector": b"12", "models": ["m"], "limit": 10} | ranking
+    selection = {"conditions": conditions, "nearest": ranking}
+    return {
+        "namespace": "ns",
+        "agent_id": agent_id,
+        "prefix": prefix,
+        "at": at,
+        "selection": selection,
+    }
 
 
 def record(key, *vectors, value=None, model="m", attachment=b""):
@@ -28,8 +38,8 @@ def record(key, *vectors, value=None, model="m", attachment=b""):
 
 async def nearest(served, vector=(1, 0), **fields):
     result = NearestResponse()
-    for message in await served.call("state", "Nearest", **REQUEST | fields, vector=packed(vector)):
-        result.MergeFrom(message)
+    for message in await served.call("state", "Scan", **scan(**fields, vector=packed(vector))):
+        result.MergeFrom(message.selected.ranking)
     return result
 
 
@@ -57,7 +67,7 @@ async def test_it_reads_a_prefix_a_fork_and_the_past(served):
     assert (await nearest(served, prefix="p/")).keys == ["p/3", "p/1"]
     assert (await nearest(served, prefix="p/", agent_id="f")).keys == ["p/1", "p/2"]
     past = await nearest(served, prefix="p/", at={"commit_ts": first.commit_ts})
-    assert (past.keys, past.served_at) == (["p/1", "p/2"], first.commit_ts)
+    assert past.keys == ["p/1", "p/2"]
 
 
 @on_a_node
@@ -118,9 +128,7 @@ async def test_an_invalid_request_is_rejected_without_quoting_it(served):
         {"models": ["m"] * 1025},
         {"wanted_mark": bytes(1025)},
     ):
-        error = await served.expect_error(
-            "state", "Nearest", **REQUEST | {"vector": b"12"} | fields
-        )
+        error = await served.expect_error("state", "Scan", **scan(**fields))
         assert error.reason == "REASON_INVALID_ARGUMENT"
         assert "secret" not in error.text
 
@@ -141,9 +149,8 @@ async def test_searches_beyond_the_limit_wait_for_their_turn(served):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(service._ORDERS, "nearest", held)
-        request = REQUEST | {"vector": b"12"}
         count = limits.RUNNING_SEARCHES_MAX + 2
-        streams = [served.stream("state", "Nearest", **request) for _ in range(count)]
+        streams = [served.stream("state", "Scan", **scan()) for _ in range(count)]
         for stream in streams:
             await stream.read()  # Each call, running or waiting, sends keepalives.
         while running < limits.RUNNING_SEARCHES_MAX:
@@ -151,7 +158,7 @@ async def test_searches_beyond_the_limit_wait_for_their_turn(served):
         await served.commit(record("bystander"))
         may_end.set()
         for stream in streams:
-            while not (await stream.read()).keys:
+            while not (await stream.read()).selected.ranking.keys:
                 pass
     assert most == limits.RUNNING_SEARCHES_MAX
 

@@ -1,4 +1,4 @@
-"""Serves a Scan with a selection, as a stream or as one message, and the Nearest of older clients.
+"""Serves a Scan with a selection, as a stream or as one message.
 
 Pages decide which records are sent, but each of those is then read as by a Get.
 """
@@ -7,27 +7,22 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
-from functools import partial
 from importlib import import_module
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from google.protobuf.message import Message
 from statehouse_proto.v2.state_pb2 import (
-    NearestRequest,
-    NearestResponse,
     Query,
     ScanRequest,
     ScanResponse,
     Selected,
-    Selection,
 )
 
 from statehouse_server.core import limits
 from statehouse_server.core.keys import names
 from statehouse_server.core.model import Kind, Record
 from statehouse_server.core.pauses import Pause
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.admission import Admission
 from statehouse_server.rpc.services import range_reads
@@ -36,7 +31,6 @@ from statehouse_server.rpc.services.one_message import OneMessage
 from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.selections import nearest, orders
-from statehouse_server.rpc.services.selections.checks import check_selection
 from statehouse_server.rpc.services.selections.source import Hit, Part, Source
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import truncate_record
@@ -70,20 +64,6 @@ _ORDERS: Final[dict[str | None, Callable[[Source], Iterator[Part]]]] = {
     "delimiter": orders.paths,
     "count": orders.count,
 }
-
-
-def check_nearest(request: NearestRequest) -> None:
-    check_selection(_as_scan(request))
-
-
-def _as_scan(request: NearestRequest) -> ScanRequest:
-    shared = {
-        field.name: value
-        for field, value in request.ListFields()
-        if field.name in ScanRequest.DESCRIPTOR.fields_by_name
-    }
-    selection = Selection(conditions=request.conditions, nearest=request)
-    return ScanRequest(**shared, selection=selection)
 
 
 class _Found(NamedTuple):
@@ -157,11 +137,6 @@ class _Reply:
                 response.selected.MergeFrom(row)
         return response
 
-    def build_nearest(self, rows: list[_Found | Selected]) -> NearestResponse:
-        response = self.build(rows).selected.ranking
-        response.served_at = self._at
-        return response
-
 
 def _size_bytes(row: _Found | Selected) -> int:
     if isinstance(row, _Found):
@@ -179,14 +154,8 @@ class Selections:
         self._imported: set[str | None] = set(_ORDERS) - set(_MODULES)
 
     def scan(self, request: ScanRequest, caller: Caller) -> AsyncGenerator[bytes, None]:
-        messages = self._messages(request, caller, _Reply.build)
+        messages = self._messages(request, caller)
         return self._admission.stream(caller.user, messages, ScanResponse().SerializeToString())
-
-    def nearest(
-        self, request: NearestRequest, caller: Caller = UNRESTRICTED
-    ) -> AsyncGenerator[bytes, None]:
-        messages = self._messages(_as_scan(request), caller, _Reply.build_nearest)
-        return self._admission.stream(caller.user, messages, NearestResponse().SerializeToString())
 
     async def one_message(
         self, view: StateView, request: ScanRequest, caller: Caller
@@ -198,15 +167,13 @@ class Selections:
         result = range_reads.Rows(rows, _size_bytes, reply.build)
         return OneMessage(result, self._reads.pacer.now_s, _SHORT_BYTES, reply.is_long)
 
-    async def _messages(
-        self, request: ScanRequest, caller: Caller, build: Callable[[_Reply, list[Any]], Message]
-    ) -> AsyncGenerator[bytes, None]:
+    async def _messages(self, request: ScanRequest, caller: Caller) -> AsyncGenerator[bytes, None]:
         await self._import_for(request)
         async with self._reads.view(request, request.at) as view:
             reply = _Reply(self._reads, view, request, caller)
             self._running_count += 1
             messages = self._reads.stream_verified(
-                *(view, request, reply.queries, reply.rows(), _size_bytes, partial(build, reply)),
+                *(view, request, reply.queries, reply.rows(), _size_bytes, reply.build),
                 throttle_after_s=THROTTLE_AFTER_S / self._running_count,
             )
             try:
