@@ -532,14 +532,15 @@ def health(settings: Settings) -> None:
     `cluster status`.
     """
     status = settings.client.health()
-    leader = _leader_status(settings)
-    if leader is None or leader.write_rejection is None:
-        problem = "the leader did not say whether it accepts writes"
-    elif leader.write_rejection:
+    node = settings.client.cluster.status()
+    leader = _leader_status(settings, node)
+    if leader is not None and leader.write_rejection:
         status, problem = "read-only", f"writes are rejected: {leader.write_rejection}"
-    elif damage := leader.corruption or leader.failed_verification:
+    elif damage := _damage_of(node) or _damage_of(leader):
         # It stays ready, because it serves its intact data.
-        problem = f"on {leader.name}, {damage}"
+        status, problem = "corrupt", damage
+    elif leader is None or leader.write_rejection is None:
+        problem = "the leader did not say whether it accepts writes"
     else:
         settings.show({"status": status}, "✓ Daemon is healthy")
         return
@@ -552,9 +553,14 @@ def health(settings: Settings) -> None:
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
-def _leader_status(settings: Settings) -> NodeStatus | None:
+def _damage_of(node: NodeStatus | None) -> str:
+    if node is not None and (damage := node.corruption or node.failed_verification):
+        return f"on {node.name}, {damage}"
+    return ""
+
+
+def _leader_status(settings: Settings, node: NodeStatus | None) -> NodeStatus | None:
     """Return the leader's status, or None if no node responds as the leader."""
-    node: NodeStatus | None = settings.client.cluster.status()
     if node is not None and node.role != "leader" and node.leader_address:
         node = _status_at(settings, node.leader_address, {})
     return node if node is not None and node.role == "leader" else None

@@ -149,6 +149,22 @@ def test_health_calls_only_a_writable_cluster_healthy(
     assert json.loads(ctl("-o", "json", "health").out)["status"] == word
 
 
+@pytest.mark.parametrize("field", ["corruption", "failed_verification"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_health_does_not_call_corrupt_data_ok(ctl, client, monkeypatch, role, field):
+    leader = client.cluster.status()
+    nodes = {"leader": leader, "follower": replace(leader, name="other", role="follower")}
+    nodes[role] = replace(nodes[role], **{field: "a checksum is wrong"})
+
+    def status(_cluster, address=None, **_):
+        return nodes["leader" if address else "follower"]
+
+    monkeypatch.setattr(type(client.cluster), "status", status)
+    result = ctl("-o", "json", "health")
+    problem = f"on {nodes[role].name}, a checksum is wrong"
+    assert (result.code, json.loads(result.out)) == (0, {"status": "corrupt", "problem": problem})
+
+
 @pytest.fixture
 def cut_links(client, monkeypatch):
     """Make the commands see a cluster in which, for each (a, b), a is not connected to b."""
