@@ -3,7 +3,7 @@
 Long reads are time-sliced: one runs for a turn of about 2 ms, then yields to every other call.
 While commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the
 time, so that reading the whole history has little effect on writers. Users take turns in
-round-robin order, so a user gains nothing by starting more reads.
+round-robin order, and share that tenth equally, so a user gains nothing by starting more reads.
 """
 
 from __future__ import annotations
@@ -67,6 +67,8 @@ class Pacer:
         """A heap of waiting reads for each user. The first user is served next."""
         self._positions = itertools.count()
         self._throttle_until_s = -math.inf
+        self._paused_until_s: dict[Account, float] = {}
+        """When the pauses of each throttled user end."""
         self._commit_credit_s = 0.0
         self._unscheduled_s = 0.0
 
@@ -176,13 +178,21 @@ class Pacer:
         return self.now_s() < self._throttle_until_s + _WRITERS_REMEMBERED_S
 
     def throttle_until_s(self, cpu_used_s: float) -> float:
-        """When a throttled read that just ran for `cpu_used_s` may resume. Pauses accumulate."""
+        """When a throttled read that just ran for `cpu_used_s` may resume.
+
+        A user's pauses accumulate. They also leave time for the turns of other throttled users.
+        """
         now_s = self.now_s()
         if not self.is_busy():
             return now_s
-        throttle_until_s = max(now_s, self._throttle_until_s) + cpu_used_s * THROTTLE_FACTOR
-        self._throttle_until_s = min(throttle_until_s, now_s + THROTTLE_S_MAX)
-        return self._throttle_until_s
+        account = self._response_budget.account()
+        paused = {user: end_s for user, end_s in self._paused_until_s.items() if end_s > now_s}
+        start_s = paused.setdefault(account, now_s)
+        pause_s = cpu_used_s * ((THROTTLE_FACTOR + 1) * len(paused) - 1)
+        paused[account] = until_s = min(start_s + pause_s, now_s + THROTTLE_S_MAX)
+        self._paused_until_s = paused
+        self._throttle_until_s = max(self._throttle_until_s, until_s)
+        return until_s
 
 
 class LongRead:

@@ -1,5 +1,6 @@
 """Serves the reads that use pages, selections and skims, on the exchange stream."""
 
+from collections import Counter
 from itertools import chain
 from typing import Any, Final
 
@@ -33,19 +34,21 @@ class PagedReads:
         self._reads = reads
         self._selections = Selections(reads)
         self._running_count = 0
+        self._running_by_user = Counter[str]()
 
     async def single_message(
         self, view: StateView, request: ScanRequest | ReadManyRequest, caller: Caller
     ) -> Message | None:
         """Return the whole reply, or None if it needs a stream. Other calls run meanwhile."""
-        if self._running_count >= limits.RUNNING_SEARCHES_MAX:
+        if self._running_by_user[caller.user] >= limits.RUNNING_SEARCHES_MAX:
             return None
         self._running_count += 1
+        self._running_by_user[caller.user] += 1
         try:
             pacer = self._reads.pacer
             if isinstance(request, ScanRequest):
                 collector = await self._selections.one_message(view, request, caller)
-                throttle_after_s = THROTTLE_AFTER_S / self._running_count
+                throttle_after_s = THROTTLE_AFTER_S / self._running_by_user[caller.user]
             else:
                 collector = self._skimmed(view, request)
                 throttle_after_s = scheduler.THROTTLE_AFTER_S
@@ -60,6 +63,7 @@ class PagedReads:
             return collector.message
         finally:
             self._running_count -= 1
+            self._running_by_user[caller.user] -= 1
 
     def _skimmed(self, view: StateView, request: ReadManyRequest) -> OneMessage:
         result = range_reads.read_many(self._reads, view, request)

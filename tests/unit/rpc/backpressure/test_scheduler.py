@@ -1,6 +1,7 @@
 """Long reads run in time slices (turns), and are throttled while commits are in flight."""
 
 import asyncio
+from contextvars import copy_context
 from types import SimpleNamespace
 
 import pytest
@@ -225,6 +226,26 @@ def test_user_with_many_reads_does_not_delay_the_read_of_another(clock):
 
     asyncio.run(scenario())
     assert finished.index("ada") == 2
+
+
+@pytest.mark.parametrize("others", [1, 16])
+def test_throttled_users_share_a_tenth_of_the_time_equally(clock, others):
+    budget, turn_s, turns = ResponseBudget(print), 0.0005, {"ada": 0, "eve": 0}
+    pacer = Pacer(lambda: True, budget, now_s=clock, cpu_time_s=clock)
+    due = [(0.0, user) for user in ["eve"] * others + ["ada"]]
+
+    def simulate():
+        while clock.now_s < 20:
+            due.sort()
+            due_s, user = due.pop(0)
+            clock.now_s = max(clock.now_s, due_s) + turn_s
+            turns[user] += 1
+            budget.charge_to(SimpleNamespace(tenant=user))
+            due.append((pacer.throttle_until_s(turn_s), user))
+
+    copy_context().run(simulate)
+    shares = [count * turn_s / clock.now_s for count in turns.values()]
+    assert shares == pytest.approx([0.05, 0.05], rel=0.1)
 
 
 def test_throttled_read_takes_short_turns_until_the_writers_have_gone(clock):

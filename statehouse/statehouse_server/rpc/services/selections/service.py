@@ -5,6 +5,7 @@ Pages decide which records are sent, but each of those is then read as by a Get.
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from importlib import import_module
@@ -37,7 +38,7 @@ from statehouse_server.rpc.wire.previews import truncate_record
 
 THROTTLE_AFTER_S: Final = 0.05
 """Earlier than other reads, because many new workers search at once, as after a deployment.
-Those that run at the same time share it."""
+Those that one user runs at the same time share it."""
 _SHORT_BYTES: Final = 512 * 1024
 _SHORT_UNKEPT_ROWS: Final = 64
 """A selection that exceeds one of these starts again as a stream, which has keepalives. Only
@@ -150,7 +151,8 @@ class Selections:
     def __init__(self, reads: Reads) -> None:
         self._reads = reads
         self._admission = Admission(limits.RUNNING_SEARCHES_MAX)
-        self._running_count = 0
+        self._running = Counter[str]()
+        """The number of streams, by user."""
         self._imported: set[str | None] = set(_ORDERS) - set(_MODULES)
 
     def scan(self, request: ScanRequest, caller: Caller) -> AsyncGenerator[bytes, None]:
@@ -171,17 +173,17 @@ class Selections:
         await self._import_for(request)
         async with self._reads.view(request, request.at) as view:
             reply = _Reply(self._reads, view, request, caller)
-            self._running_count += 1
+            self._running[caller.user] += 1
             messages = self._reads.stream_verified(
                 *(view, request, reply.queries, reply.rows(), _size_bytes, reply.build),
-                throttle_after_s=THROTTLE_AFTER_S / self._running_count,
+                throttle_after_s=THROTTLE_AFTER_S / self._running[caller.user],
             )
             try:
                 async with aclosing(messages):
                     async for message in messages:
                         yield message
             finally:
-                self._running_count -= 1
+                self._running[caller.user] -= 1
 
     async def _import_for(self, request: ScanRequest) -> None:
         order = request.selection.WhichOneof("order")
