@@ -18,7 +18,7 @@ from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory
 
 AGENTS_MAX: Final = 16
-"""The memories whose indexes are kept, for each token and namespace."""
+"""The memories that are kept for each token and namespace. Each makes its writes in turn."""
 
 _memory: ContextVar[Memory] = ContextVar("memory")
 """That of the current request. The MCP library starts its tasks from the request's task."""

@@ -161,6 +161,9 @@ def _compile_plain(name: str, operand: Any) -> Callable[[Any], bool]:
     operands = operand if name in LIST_OPERATORS else [operand]
     if name in ("$ne", "$nin"):
         return lambda value: value is not ABSENT and value not in operands
+    if all(isinstance(each, str) for each in operands):
+        texts = set(operands)
+        return lambda value: isinstance(value, str) and value in texts
     return partial(operator.contains, _null_or_absent(operands))
 
 

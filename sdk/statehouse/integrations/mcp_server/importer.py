@@ -21,10 +21,10 @@ from statehouse.integrations.mcp_server.graph import (
     GraphSnapshot,
     Identity,
     Record,
-    graph_index,
+    Wanted,
     identity_of,
     merge_observations,
-    one_of,
+    read_snapshot,
 )
 
 
@@ -66,7 +66,6 @@ class GraphImporter:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._force = force
-        self._index = graph_index(self._client, agent_id)
         self._read_through = 0
         self._has_erasure = False
         self._ever_stored: dict[Identity, set[str]] = {}
@@ -89,8 +88,8 @@ class GraphImporter:
         return total
 
     async def _import(self, batch: list[tuple[int, Record]], tx: AsyncTransaction) -> Imported:
-        is_needed = one_of(identity_of(record) for _, record in batch)
-        graph = GraphSnapshot(await self._index.read(tx, is_needed))
+        wanted = Wanted(identity_of(record) for _, record in batch)
+        graph = await read_snapshot(self._client, tx, self._agent_id, wanted)
         imported, lines = Imported(), [line for line in batch if not _is_stored(line[1], graph)]
         if lines:
             await self._read_history()

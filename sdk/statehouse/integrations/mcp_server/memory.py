@@ -2,7 +2,7 @@
 
 The model chooses the key of a fact and writes the reasons, so both may contain user data. Key names
 and older reasons cannot be erased, so a fact is stored as `fact/<opaque id>` with the value
-``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. To record
+``{"key": ..., "value": ..., "reason": ...}``, and a selection finds it by its key. To record
 why a fact is deleted, the commit first writes a version with a "reason" but no "value".
 
 Any other key of the agent, such as one that the SDK wrote, is a fact named by that key.
@@ -14,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
+from functools import partial
 from secrets import token_hex
 from typing import Any
 
@@ -32,7 +33,7 @@ from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server import recall
-from statehouse.integrations.mcp_server.index import NameIndex
+from statehouse.integrations.mcp_server.lookup import look_up
 
 
 class Memory:
@@ -50,9 +51,8 @@ class Memory:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [FACT_PREFIX])
         self._lock = asyncio.Lock()
-        """Serializes writes, which share the index and could conflict."""
+        """Serializes writes, which could conflict."""
 
     def tools(self) -> list[Callable[..., Any]]:
         """Return the methods to expose as MCP tools."""
@@ -179,7 +179,8 @@ class Memory:
 
     async def _storage_keys(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
         """Return the keys that currently store a fact, and the key for its next version."""
-        lookup = await self._index.read(tx, lambda name: name == key)
+        find_keys = partial(recall.keys_of, self._client, self._agent_id, [key])
+        lookup = await look_up(tx, self._agent_id, [FACT_PREFIX], find_keys)
         storage_keys = [row.key for row in lookup.rows if _fact_key(row) == key]
         return storage_keys, next(
             filter(GENERATED_KEY.fullmatch, storage_keys), lookup.new_key(FACT_PREFIX)

@@ -1,12 +1,13 @@
-"""Finds facts for the tool `recall`, with selections in the node.
+"""Finds facts by their words, their age or their names, with selections in the node.
 
 After a merge, several keys may hold one fact. The last write then wins.
 """
 
 import sys
+from collections.abc import Collection
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from statehouse import AsyncStatehouse, StateResult
 from statehouse._client.algorithms.search import hints
@@ -16,8 +17,10 @@ from statehouse._toolkit.batching import batches
 from statehouse._toolkit.selecting import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import fit_name, fit_prefix
-from statehouse.conversations._threads import recency
 from statehouse.models.state import At
+
+_GROWTH_FACTOR: Final = 4
+"""Each further read takes so many times more rows, because some were no wanted facts."""
 
 
 async def best(
@@ -36,45 +39,51 @@ async def _has_other_keys(client: AsyncStatehouse, agent_id: str, rows: list[Sta
     """Return whether one of these facts is stored more than once."""
     client = await client.as_of(rows[0].served_at, agent_id)
     names = {_name(row) for row in rows}
+    keys = await keys_of(client, agent_id, names)
+    return len(keys.union(row.key for row in rows)) > len(names)
+
+
+async def keys_of(client: AsyncStatehouse, agent_id: str, names: Collection[str]) -> set[str]:
+    """Return the keys that store the facts with these names."""
     filter = Filter([("key", "$in", sorted(names))])
     named = await newest_rows(client, Keys(agent_id, FACT_PREFIX), filter, 0, sys.maxsize)
-    keys = {row.record.key for row in named} | {row.key for row in rows}
+    rows = [row.record for row in named]
     for batch in batches([name for name in names if name and fit_name(name) == name], len):
-        plain = await client.get_many(agent_id, batch, preview_bytes=0)
-        keys.update(key for key, row in plain.items() if row.exists)
-    return len(keys) > len(names)
+        rows += (await client.get_many(agent_id, batch)).values()
+    return {row.key for row in rows if row.exists and _name(row) in names}
 
 
 async def newest(
     client: AsyncStatehouse, agent_id: str, prefix: str, limit: int, at: At | None
 ) -> list[StateResult]:
     """Return the last written facts whose names have a prefix."""
+    if prefix or at is not None:
+        client = await client.as_of(at, agent_id)
 
-    async def select(rows: list[Any]) -> list[recency.Updated[None]]:
-        by_name = {
-            name: recency.Updated(row.committed_at, row, None)
-            for row in sorted(rows, key=attrgetter("commit_ts", "key"))
-            if (name := _name(row)) and name.startswith(prefix)
-        }
-        return list(by_name.values())
+    async def newest_among(key_prefix: str, filter: Filter) -> list[StateResult]:
+        count = limit
+        while True:
+            rows = await newest_rows(client, Keys(agent_id, key_prefix), filter, 0, count)
+            facts = _last_writes([row.record for row in rows], prefix)
+            if len(facts) >= limit or len(rows) < count:
+                return facts
+            count *= _GROWTH_FACTOR
 
-    recent = None
-    if prefix:
-        recent = partial(_recent_rows, await client.as_of(at, agent_id), agent_id, prefix)
-    found = await recency.newest(client, agent_id, "", limit, select, recent, at=at)
-    return [updated.row for updated in found]
+    facts = await newest_among(fit_prefix(prefix), Filter())
+    if prefix:  # So far, these are only the facts that their keys name.
+        facts += await newest_among(FACT_PREFIX, Filter(_name_range(prefix)))
+    return _last_writes(facts, prefix)[:limit]
 
 
-async def _recent_rows(
-    client: AsyncStatehouse, agent_id: str, prefix: str, limit: int
-) -> list[StateResult]:
-    """Like `recent_keys`, without most of the records whose facts lack a prefix."""
-    filter = Filter(_name_range(prefix))
-    named = await newest_rows(client, Keys(agent_id, FACT_PREFIX), filter, 0, limit)
-    plain = await client.tooling.recent_keys(agent_id, fit_prefix(prefix), limit=limit)
-    by_key = {row.key: row for row in [*plain, *(row.record for row in named)]}
-    rows = sorted(by_key.values(), key=attrgetter("key"))
-    return sorted(rows, key=attrgetter("committed_at"), reverse=True)[:limit]
+def _last_writes(rows: list[StateResult], prefix: str) -> list[StateResult]:
+    """Return the last write of each fact whose name has a prefix, newest first."""
+    by_name = {
+        name: row
+        for row in sorted(rows, key=attrgetter("commit_ts", "key"))
+        if (name := _name(row)) and name.startswith(prefix)
+    }
+    by_key = sorted(by_name.values(), key=attrgetter("key"))
+    return sorted(by_key, key=attrgetter("committed_at"), reverse=True)
 
 
 def _name_range(prefix: str) -> list[Condition]:

@@ -1,15 +1,16 @@
-"""Writes find their keys without a scan, whatever other clients do to the agent."""
+"""Writes find their keys without reading other items, whatever other clients do to the agent."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+from statehouse._client.wire import decode
 from statehouse.integrations.mcp_server.graph import Graph
-from statehouse.integrations.mcp_server.index import NameIndex
+from statehouse.integrations.mcp_server.lookup import look_up
 from statehouse.integrations.mcp_server.memory import Memory
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, NotFoundError
+from statehouse import AsyncStatehouse, ConflictError, NotFoundError
 
 
 def with_client(use):
@@ -21,17 +22,11 @@ def with_client(use):
 
 
 def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
-    rows_read = []
+    rows_read, result_of = [], decode.result_of
 
-    def count(owner, name):
-        original = getattr(owner, name)
-
-        async def counting_call(*arguments, **options):
-            results = await original(*arguments, **options)
-            rows_read.extend(len(rows) if isinstance(rows, list) else 1 for rows in results)
-            return results
-
-        monkeypatch.setattr(owner, name, counting_call)
+    def counting_result_of(record, *arguments):
+        rows_read.append(record)
+        return result_of(record, *arguments)
 
     def entity(name):
         return {"name": name, "entityType": "person", "observations": []}
@@ -41,9 +36,7 @@ def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
         await graph.create_entities([entity(str(number)) for number in range(100)])
         await graph.create_entities([entity("first")])
         await memory.remember("first", 1)
-        for owner in (AsyncStatehouse, AsyncTransaction):
-            for name in ("read", "scan_prefix"):
-                count(owner, name)
+        monkeypatch.setattr(decode, "result_of", counting_result_of)
         await memory.remember("first", 2)
         await memory.remember("second", 2)
         await memory.forget("first")
@@ -53,16 +46,18 @@ def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
         await graph.delete_entities(["2"])
 
     with_client(use)
-    assert 0 < sum(rows_read) < 50
+    assert 0 < len(rows_read) < 50
 
 
 def test_two_creations_of_one_name_conflict(statehouse):
+    async def no_keys():
+        return []
+
     async def use(client):
-        index = NameIndex(client, "memory", lambda version: version.value, [""], ["fact/"])
         for name in ("a", "b"):
             first, second = client.begin_transaction(), client.begin_transaction()
             for tx in (first, second):
-                lookup = await index.read(tx, name.__eq__)
+                lookup = await look_up(tx, "memory", ["fact/"], no_keys)
                 tx.write("memory", lookup.new_key("fact/"), name)
             await first.commit()
             with pytest.raises(ConflictError):
@@ -71,7 +66,7 @@ def test_two_creations_of_one_name_conflict(statehouse):
     with_client(use)
 
 
-def test_the_index_follows_other_writers_removal_forks_and_erasure(statehouse):
+def test_a_write_follows_other_writers_removal_forks_and_erasure(statehouse):
     async def use(client):
         memory, other = Memory(client, "memory"), Memory(client, "memory")
         for server in (memory, other, memory):
@@ -87,5 +82,34 @@ def test_the_index_follows_other_writers_removal_forks_and_erasure(statehouse):
         await other.forget("inherited", erase=True)
         with pytest.raises(NotFoundError):
             await memory.forget("inherited")
+
+    with_client(use)
+
+
+def test_more_names_than_fit_in_one_condition_are_all_found(statehouse):
+    names = [f'{number} "ü" ' * 20 for number in range(300)]
+    entities = [{"name": name, "entityType": "person", "observations": []} for name in names]
+    relations = [{"from": name, "to": names[0], "relationType": "knows"} for name in names]
+
+    async def use(client):
+        graph = Graph(client, "memory")
+        for count in (len(names), 0):
+            assert len((await graph.create_entities(entities))["entities"]) == count
+            assert len((await graph.create_relations(relations))["relations"]) == count
+        await graph.delete_entities(names[:1])
+        assert (await graph.read_graph())["relations"] == []
+
+    with_client(use)
+
+
+def test_the_newest_facts_are_found_behind_other_keys(statehouse):
+    async def use(client):
+        memory = Memory(client, "memory")
+        for name in ("a", "b"):
+            await memory.remember(name, 1)
+        for number in range(10):
+            await client.put("memory", f"entity/{number:032x}", "no fact")
+        assert [fact["key"] for fact in await memory.recall(limit=2)] == ["b", "a"]
+        assert await memory.recall(limit=0) == []
 
     with_client(use)
