@@ -7,11 +7,10 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from itertools import cycle
 from typing import Any, Final
 
 from scripts.bench.clients.interface import HISTORY_AGENT, Client
-from scripts.bench.loads.generators import Window, closed_loop, elapsed_s, open_loop, run_all
+from scripts.bench.loads.generators import Window, closed_loop, elapsed_s, run_all
 from scripts.bench.timing import Timer
 
 VALUE: Final = random.Random(0).randbytes(200)
@@ -64,11 +63,6 @@ class Callers:
         """Let every caller repeat `commit`, `get` or `get_at` without pausing."""
         return await closed_loop([getattr(caller, operation) for caller in self._callers], window)
 
-    async def at_rate(self, window: Window, per_s: float) -> list[float]:
-        """Let the first caller alternate between commits and gets, at a fixed rate."""
-        calls = cycle((self._callers[0].commit, self._callers[0].get))
-        return await open_loop(lambda: next(calls)(), window, 1 / per_s)
-
     async def add_history(self, events: int) -> None:
         commit = partial(self._callers[0].client.commit, HISTORY_AGENT)
         await run_all(partial(commit, f"key-{number % 100}", VALUE) for number in range(events))
@@ -92,31 +86,6 @@ async def callers(process: int, endpoint: dict[str, Any], clients: int) -> Async
         ]
         await run_all(caller.prepare for caller in agents)
         yield Callers(agents)
-
-
-class LargeValues:
-    """A client that writes a value and reads it back."""
-
-    def __init__(self, client: Client, agent: str, size_bytes: int) -> None:
-        self._client = client
-        self._agent = agent
-        self._value = os.urandom(size_bytes)
-
-    async def write_and_read(self, window: Window) -> None:
-        await closed_loop([self._round_trip], window)
-
-    async def _round_trip(self) -> None:
-        await self._client.commit(self._agent, "large", self._value)
-        if await self._client.get(self._agent, "large") != self._value:
-            raise RuntimeError("a large value read back differently")
-
-
-@asynccontextmanager
-async def large_values(
-    process: int, endpoint: dict[str, Any], size_bytes: int
-) -> AsyncIterator[LargeValues]:
-    async with _module(endpoint).Client(endpoint) as client:
-        yield LargeValues(client, f"large-{process}", size_bytes)
 
 
 class Failover:

@@ -1,11 +1,9 @@
 """A Statehouse cluster with default settings. With TLS, clients also authenticate with a token."""
 
 import os
-import re
 import sys
 from pathlib import Path
 from typing import Any, Final
-from urllib.request import ProxyHandler, build_opener
 
 from statehouse.testing.processes import is_listening
 
@@ -15,7 +13,6 @@ from scripts.bench.servers.raft import RaftCluster
 from statehouse import Statehouse, StatehouseError
 
 STATUS_TIMEOUT_S: Final = 2.0
-_CALLS: Final = re.compile(r"^statehouse_requests_total\{(.*)\} (\S+)", re.MULTILINE)
 _DAEMON_WITH_OFFSET: Final = """
 import runpy, time
 time_ns = time.time_ns
@@ -75,36 +72,29 @@ class StatehouseCluster(RaftCluster):
 
 
 class SingleNode(Server):
-    """One node, which counts its calls."""
+    """One node."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, None)
-        self.url = self._metrics = ""
+        self.url = ""
         self.clock_offset_s = 0
         """What is added to the node's wall clock. Set it before a start."""
 
     def start(self) -> None:
         if not self.url:
-            self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
+            self.url = f"127.0.0.1:{free_ports()[0][0]}"
         program = ["-m", "statehouse_server.daemon"]
         if self.clock_offset_s:
             program = ["-c", _DAEMON_WITH_OFFSET.format(self.clock_offset_s)]
         command = [
-            *(sys.executable, "-P", *program, "--data", "data"),
-            *("--listen", self.url, "--http-listen", self._metrics),
+            *(sys.executable, "-P", *program, "--data", "data", "--listen", self.url),
             *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
         ]
         self._spawn(0, command)
-        self._wait_for(lambda: is_listening(self.url) and is_listening(self._metrics))
+        self._wait_for(lambda: is_listening(self.url))
 
     def leader_pid(self) -> int:
         return self.pids[0]
 
     def endpoint(self) -> dict[str, Any]:
         return {"system": "statehouse", "address": self.url, "credentials": ""}
-
-    def calls(self) -> float:
-        """Return how many it has served, except polls of its status."""
-        with build_opener(ProxyHandler({})).open(f"http://{self._metrics}/metrics") as response:
-            counts = _CALLS.findall(response.read().decode())
-        return sum(float(count) for labels, count in counts if "Status" not in labels)

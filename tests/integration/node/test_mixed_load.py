@@ -1,13 +1,13 @@
-"""Mixed loads run without errors or starvation. `scripts/bench.py interference` times them."""
+"""Mixed loads run without errors or starvation."""
 
 from contextlib import ExitStack
 
 import pytest
 
 from scripts.bench.errors import BenchmarkError
-from scripts.bench.loads.mixed import fill, mixed
-from scripts.bench.sections.interference import run_concurrently
+from scripts.bench.loads.generators import Window
 from scripts.bench.workers import Load, Worker
+from tests.helpers.mixed_load import fill, mixed
 from tests.helpers.stalls import retry_after_stall
 
 LOADS = [("get", 1), ("commit", 4), ("list", 60), ("blame", 1), ("watch", 200)]
@@ -18,13 +18,18 @@ LOADS = [("get", 1), ("commit", 4), ("list", 60), ("blame", 1), ("watch", 200)]
 @pytest.mark.linux
 def test_concurrent_readers_writers_and_watchers_all_make_progress(fresh_cluster):
     cluster = fresh_cluster(nodes=3)
-    fill(cluster.endpoints, long=False)
+    fill(cluster.endpoints)
 
     def run():
         with ExitStack() as stack:
             workers = [stack.enter_context(Worker()) for _ in LOADS]
             processes = [Load([worker], mixed, cluster.endpoints) for worker in workers]
-            return run_concurrently(processes, 6, *LOADS)
+            for process, load in zip(processes, LOADS, strict=True):
+                process.call("prepare", *load)
+            window = Window.after_warm_up(6)
+            for process in processes:
+                process.begin("repeat", window)
+            return [process.results()[0] for process in processes]
 
     (gets, commits, lists, _, messages), _ = retry_after_stall(
         cluster.directory, run, BenchmarkError

@@ -1,7 +1,6 @@
 """Loads of different kinds that run concurrently on Statehouse."""
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,17 +12,16 @@ from statehouse_proto.v2 import state_pb2
 from scripts.bench.loads.generators import Call, Window, closed_loop
 from statehouse import AsyncStatehouse, Statehouse
 
-FEW, MANY, OTHER = "few keys", "many keys", "other"
-KEYS = {FEW: 10_000, MANY: 200_000, OTHER: 64}
+FEW, OTHER = "few keys", "other"
+KEYS = {FEW: 10_000, OTHER: 64}
 _KEYS_PER_COMMIT = 1000
 _REPLAY = "/statehouse.v2.StateService/Replay"
 
 
-def fill(url: str, *, long: bool = True) -> None:
-    """Load the data; with `long=False`, skip the keys for long scans and replays."""
+def fill(url: str) -> None:
     with Statehouse(url) as client:
         for agent, count in KEYS.items():
-            for first in range(0, count if long or agent != MANY else 0, _KEYS_PER_COMMIT):
+            for first in range(0, count, _KEYS_PER_COMMIT):
                 with client.begin_transaction() as tx:
                     for key in range(first, min(first + _KEYS_PER_COMMIT, count)):
                         tx.write(agent, f"k{key:06}", {"n": key})
@@ -35,58 +33,19 @@ async def _commit(client: AsyncStatehouse, number: int) -> None:
     await tx.commit()
 
 
-async def _large_commit(client: AsyncStatehouse, number: int) -> None:
-    tx = client.begin_transaction()
-    for part in range(3):
-        tx.write("large", f"{number}-{part}", os.urandom(900_000))
-    await tx.commit()
-
-
 async def _get(client: AsyncStatehouse, number: int) -> None:
     await client.get_state(OTHER, f"k{number:06}")
 
 
 async def _list(client: AsyncStatehouse, number: int) -> None:
-    _check(FEW, len(await client.list_keys(FEW)))
-
-
-async def _scan(client: AsyncStatehouse, number: int) -> None:
-    _check(FEW, len(await client.scan_prefix(FEW, "")))
-
-
-async def _long_scan(client: AsyncStatehouse, number: int) -> None:
-    _check(MANY, len(await client.scan_prefix(MANY, "")))
-
-
-async def _snapshot(client: AsyncStatehouse, number: int) -> None:
-    await client.snapshot(FEW)
+    assert len(await client.list_keys(FEW)) == KEYS[FEW]
 
 
 async def _blame(client: AsyncStatehouse, number: int) -> None:
     await client.blame(FEW)
 
 
-async def _replay(client: AsyncStatehouse, number: int) -> None:
-    async for _ in client.replay(MANY):
-        pass
-
-
-def _check(agent: str, count: int) -> None:
-    if count != KEYS[agent]:
-        raise RuntimeError(f"a read of {KEYS[agent]} keys returned {count}")
-
-
-_CALLS = {
-    "commit": _commit,
-    "large commit": _large_commit,
-    "get": _get,
-    "list": _list,
-    "scan": _scan,
-    "long scan": _long_scan,
-    "snapshot": _snapshot,
-    "blame": _blame,
-    "replay": _replay,
-}
+_CALLS = {"commit": _commit, "get": _get, "list": _list, "blame": _blame}
 
 
 class Mixed:
