@@ -26,7 +26,7 @@ from typing import IO, Any, Final
 from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 from statehouse._shared.backup.object_store import ObjectPath
-from statehouse._shared.supported_levels import FEATURE_LEVEL
+from statehouse._shared.replicated.supported_levels import FEATURE_LEVEL
 
 FORMAT: Final = 5
 STORE_FORMAT: Final = 6

@@ -42,7 +42,7 @@ from statehouse._shared.backup.backup_stream import Location, Pipe, StreamReader
 from statehouse._shared.backup.object_store import ObjectPath
 from statehouse._shared.command_line import TEXT_OR_EMPTY
 from statehouse._shared.progress import progress
-from statehouse._shared.supported_levels import OLDEST_RELEASE_LEVEL
+from statehouse._shared.replicated.supported_levels import OLDEST_RELEASE_LEVEL
 from statehouse.cli.common import output
 from statehouse.cli.common.settings import Settings, command
 from statehouse.errors import (

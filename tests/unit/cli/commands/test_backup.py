@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._shared.backup.backup_format import Reader, Writer
-from statehouse._shared.supported_levels import FEATURE_LEVEL
+from statehouse._shared.replicated.supported_levels import FEATURE_LEVEL
 from statehouse.cli.commands import backup
 from statehouse.errors import UnavailableError
 from statehouse.testing import Server

@@ -1,22 +1,30 @@
-"""The node reads LangGraph's stored layout as the SDK writes it.
+"""The node reads the frameworks' stored layouts as the SDK writes them.
 
 tests/unit/sdk/conversations/test_searched_forms.py does the same for dates, ciphers and pickles.
 """
 
 import json
-from typing import Annotated, TypedDict
+from typing import Annotated, TypedDict, get_args
 
 import pytest
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, StateGraph
+from statehouse._shared.selection import mcp_facts
+from statehouse.config import DEFAULT_USER_METADATA
+from statehouse.conversations._decoding import tagging
 from statehouse.conversations.model import CALLING_THREAD
+from statehouse.integrations._base import deletion, memory_files
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format import chunks, layout
+from statehouse.integrations.langgraph._saver.tagging import NAME
+from statehouse.integrations.mcp_server.graph import PREFIXES
 from statehouse.memories import store_layout
+from statehouse_server.core import attributes
 from statehouse_server.core.frameworks import langgraph_layout as node
 from statehouse_server.core.frameworks.scanning import has_unknown_type, serialized_numbers
 from statehouse_server.core.text_steps import finish
+from statehouse_server.storage.frameworks import untagged_threads
 
 MEMORY = ("memories", "a/b:c"), "100%:/"
 
@@ -56,6 +64,30 @@ def test_both_sides_have_the_same_constants():
     assert node.CHUNK_BYTES_MAX == chunks.CHUNK_BYTES_MAX
     assert node.STORE_AGENTS == store_layout.AGENTS
     assert CALLING_THREAD in node.THREAD_FIELDS
+    assert node.KEYS_WITHOUT_TEXT == (layout.NEWEST, layout.STOPPED, layout.IMPORT_STAMP)
+    assert (node.INPUT, node.MSGPACK_TYPES) == (layout.START, layout.MSGPACK_KINDS)
+    assert layout.JAVASCRIPT_KINDS in node.HIDING_TYPE_PREFIXES
+    assert node._TRIGGERS == ("__", "branch:", layout.JOIN)
+    assert node.is_trigger(layout.BRANCH)
+
+
+def test_both_sides_have_the_same_attributes():
+    for name in ("FRAMEWORK", "USER_ATTRIBUTE"):
+        assert getattr(attributes, name) == getattr(tagging, name)
+    assert attributes.USER_NAMES == DEFAULT_USER_METADATA
+    assert attributes.OVERFLOW == (tagging.OVERFLOW, "true")
+    statuses = [(tagging.STATUS, status) for status in get_args(tagging.ThreadStatus)]
+    assert (*statuses, (tagging.UNORDERED, "true")) == attributes._FRAMEWORK_STATE
+    assert [(writer.mark, writer.key_prefix) for writer in untagged_threads._WRITERS] == [
+        ((tagging.LAYOUT, memory_files.MEMORY_FILES_LAYOUT), memory_files.MEMORY_FILES),
+        ((tagging.FRAMEWORK, NAME), layout.WRITES),
+    ]
+    assert untagged_threads._DEFAULT_FILES_AGENT == memory_files.DEFAULT_MEMORY_AGENT
+
+
+def test_the_generated_keys_of_other_integrations_are_no_facts():
+    for prefix in (*PREFIXES, memory_files.MEMORY_FILES, deletion.PENDING):
+        assert mcp_facts.fact_text(prefix + "0" * 32, "text") is None
 
 
 def test_the_node_finds_the_latest_checkpoint_and_its_channels(statehouse):
