@@ -84,7 +84,8 @@ class ChangeFeed:
     async def messages(self, health: Callable[[], tuple[str, bool]]) -> AsyncIterator[str]:
         """Yield server-sent events with `{agent: commits}`, at most twice a second.
 
-        A `health` event, with a summary and a healthy flag, is sent whenever `health()` changes.
+        A `health` event, with a summary and a healthy flag, is the heartbeat. One comes at least
+        every `HEARTBEAT_S`, plus the interval between messages.
         """
         listener = Listener()
         self._listeners.add(listener)
@@ -95,15 +96,11 @@ class ChangeFeed:
             listener.wake()
         try:
             yield "retry: 1000\n\n"
-            last_health = None
             while not listener.is_closed:
-                if last_health != (last_health := health()):
-                    yield f"event: health\ndata: {json.dumps(last_health)}\n\n"
+                yield f"event: health\ndata: {json.dumps(health())}\n\n"
                 if await listener.wait():
                     yield f"data: {json.dumps(listener.take())}\n\n"
                     await asyncio.sleep(MESSAGE_INTERVAL_S)
-                else:
-                    yield ": keep-alive\n\n"
         finally:
             self._listeners.discard(listener)
             if not self._listeners and self._reading is not None:

@@ -55,7 +55,7 @@ def test_commits_are_coalesced_and_none_is_missed(monkeypatch):
     assert counts == {"a": 500, "b": 500}
     assert cluster.starts == [1, 501]
     assert messages[1] == f"event: health\ndata: {json.dumps(HEALTHY)}\n\n"
-    assert len(messages) <= 5
+    assert len([message for message in messages if message.startswith("data: ")]) <= 3
     assert feed._reading is None
 
 
