@@ -20,6 +20,7 @@ from statehouse import (
     StateResult,
     conversations,
 )
+from statehouse._client.calls.history import position_fields
 from statehouse._client.session.downloads import without_large_previews
 from statehouse._toolkit.views import run_in_worker
 from statehouse.console import timeline
@@ -242,7 +243,7 @@ class NamespaceView:
         return Input(read, None, None)
 
     async def recent_agents(
-        self, prefix: str, before: int | None, limit: int, delimiter: str = ""
+        self, prefix: str, before: int | str | None, limit: int, delimiter: str = ""
     ) -> RecentAgents:
         """Return a page of the agents with this prefix, by their last commit, newest first."""
         return await self.client.activity.recent_agents(
@@ -494,6 +495,11 @@ class ThreadView(NamedTuple):
     view: NamespaceView
     paths: list[str]
     deletion: Deletion | None
+
+
+def commit_of(position: int | str | None) -> int:
+    """Return the commit in which a page of recent agents ends, given its `next`, or 0."""
+    return int(position_fields(position)["before"] or 0)
 
 
 def key_group_of(key: str) -> str:

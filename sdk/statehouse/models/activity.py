@@ -36,12 +36,13 @@ class RecentAgents(Model):
     """One page of recently active agents.
 
     Attributes:
-        agents: Agents and groups, latest first.
-        next: Pass it as `before` to get the next page. None on the last page.
+        agents: Agents and groups, latest first, and those of one commit by name.
+        next: Pass it as `before` to get the next page. None on the last page. It is a commit_ts,
+            or a text if the page ends among the agents of one commit.
     """
 
     agents: tuple[RecentAgent, ...]
-    next: int | None
+    next: int | str | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,39 +73,44 @@ class Names(Protocol):
 
 
 def latest_first(
-    names: Names, events: Iterator[bytes], before: int, limit: int
+    names: Names, events: Iterator[bytes], before: int, limit: int, after_name: str | None = None
 ) -> Iterator[ActiveName | NextPage | Pause]:
-    """Yields up to `limit` names whose last commit is before `before`, the latest first.
+    """Yields up to `limit` names whose last commit is before `before`: latest first, then by name.
 
-    It exceeds the limit rather than split the names of one commit. `events` holds the event rows
-    before that commit, newest first.
+    `events` holds the event rows before that commit, newest first. Of the first of these commits,
+    only the names after `after_name` count. If that is None, the caller cannot continue inside a
+    commit, so the page exceeds the limit rather than end there.
     """
-    oldest_scanned, count = before, 0
+    oldest_scanned, count, last_name = before, 0, ""
     seen: set[str] = set()
     yield_point = YieldPoint()
     for row in islice(events, EVENTS_MAX):
         body = codec.decode_event(row)
         oldest_scanned = body.commit_ts
-        for name in names.of_event(body):
-            if name not in seen:
-                seen.add(name)
-                # A later commit belongs to an earlier page; 0 means that the name was removed.
-                if 0 < (yield from names.last_of(name)) < before:
-                    count += 1
-                    yield ActiveName(name, oldest_scanned)
-                elif yield_point.due():
-                    yield None
+        for name in sorted(set(names.of_event(body)) - seen):
+            seen.add(name)
+            was_listed = oldest_scanned == before - 1 and name <= (after_name or "")
+            # A later commit belongs to an earlier page; 0 means that the name was removed.
+            if not was_listed and 0 < (yield from names.last_of(name)) < before:
+                if count >= limit and after_name is not None:
+                    yield NextPage(oldest_scanned, last_name)
+                    return
+                count, last_name = count + 1, name
+                yield ActiveName(name, oldest_scanned)
+            elif yield_point.due():
+                yield None
         if count >= limit:
             yield NextPage(oldest_scanned)
             return
         if yield_point.due(len(row)):
             yield None
     if oldest_scanned > 1:
-        yield from _older_names(names, seen, oldest_scanned, limit - count)
+        may_split = after_name is not None
+        yield from _older_names(names, seen, oldest_scanned, limit - count, may_split=may_split)
 
 
 def _older_names(
-    names: Names, seen: set[str], before: int, limit: int
+    names: Names, seen: set[str], before: int, limit: int, *, may_split: bool
 ) -> Iterator[ActiveName | NextPage | Pause]:
     latest: dict[str, int] = {}
     count = 0
@@ -123,8 +128,10 @@ def _older_names(
         key=lambda other: (-other.commit_ts, other.name),
     )
     for index, active in enumerate(older):
-        if index >= limit and active.commit_ts != older[index - 1].commit_ts:
-            yield NextPage(older[index - 1].commit_ts)
+        previous = older[index - 1]
+        is_same_commit = active.commit_ts == previous.commit_ts
+        if index >= limit and (may_split or not is_same_commit):
+            yield NextPage(previous.commit_ts, previous.name if is_same_commit else "")
             return
         yield active
 
@@ -305,15 +312,21 @@ class Activity:
         before: int,
         limit: int,
         readable: GrantedAgents = ALL_AGENTS,
+        after_name: str | None = None,
     ) -> Iterator[ActiveAgent | NextPage | Pause]:
         """Yields the agents whose last commit is before `before`, the latest first.
 
         Agents with a non-empty `delimiter` after the prefix are grouped by that part of their name.
+        `after_name` is that of a `NextPage`; see `latest_first`.
         """
+        if after_name and before <= self._last:
+            before += 1  # The page begins inside that commit.
+        elif after_name:
+            after_name = ""  # This node does not have that commit yet.
         scope = namespace, prefix, delimiter, readable
         names = AgentNames(self._rows, self._lineage, self._last, *scope)
         events = self._events.scan_all(1, before - 1, newest_first=True)
-        for active in latest_first(names, events, before, limit):
+        for active in latest_first(names, events, before, limit, after_name):
             if not isinstance(active, ActiveName):
                 yield active
                 continue

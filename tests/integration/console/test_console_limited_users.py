@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 from statehouse.models import Grant
 
-from statehouse import PermissionDeniedError
+from statehouse import InvalidRequestError, PermissionDeniedError
 from tests.helpers.console import Browser, get, link_in, running_console
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -48,6 +48,27 @@ def listed_agents(browser):
         names += re.findall(r'<tr data-agent="([^"]*)"', page)
         address = link_in(page, "Older")
     return names
+
+
+def test_a_page_keeps_its_limit_inside_a_large_commit(secure):
+    with secure.client(namespace="support") as admin:
+        pages = [admin.activity.recent_agents(limit=40)]
+        while pages[-1].next:
+            pages.append(admin.activity.recent_agents(limit=40, before=pages[-1].next))
+        names = [agent.agent_id for page in pages for agent in page.agents]
+        assert [len(page.agents) for page in pages[:-1]] == [40] * 6
+        assert sorted(names) == admin.list_agents()
+        with pytest.raises(InvalidRequestError, match="next"):
+            admin.activity.recent_agents(before="yesterday")
+    with console_of(secure, "paula", "support/*") as browser:
+        assert get(browser, "/agents?ns=support").count("<tr data-agent") == 40
+        assert listed_agents(browser) == names
+        address, runs = "/runs?ns=support", []
+        while address:
+            page = get(browser, address)
+            runs += re.findall(r'href="/run\?run=(\w+)[^"]*">import', page)
+            address = link_in(page, "Older")
+        assert runs == ["import"]
 
 
 def test_only_lists_move_to_the_readable_namespace(secure):

@@ -82,6 +82,25 @@ def test_agents_and_groups_appear_once_ordered_by_last_commit(
 
 
 @pytest.mark.parametrize("events_max", [1, 5000])
+@pytest.mark.parametrize("limit", [1, 2, 4])
+def test_a_page_may_end_inside_a_commit(store, writer, monkeypatch, events_max, limit):
+    monkeypatch.setattr(activity, "EVENTS_MAX", events_max)
+    for names in ("zyxab", "edcba", "mc"):
+        commit(store, writer, *[write("k", agent=name) for name in names])
+    names, position = "", NextPage(4)
+    while position:
+        with store.view() as view:
+            page = view.activity.agents(
+                "default", "", "", position.before, limit, after_name=position.after_name
+            )
+            rows = [row for row in page if row]
+        position = rows.pop() if rows and isinstance(rows[-1], NextPage) else None
+        assert len(rows) == limit or position is None
+        names += "".join(row.agent_id for row in rows)
+    assert names == "cm" + "abde" + "xyz"
+
+
+@pytest.mark.parametrize("events_max", [1, 5000])
 def test_a_user_sees_what_a_store_with_only_their_agents_would_show(
     store, writer, monkeypatch, events_max
 ):

@@ -27,7 +27,7 @@ class AsyncActivityLog(AsyncGroup):
         prefix: str = "",
         *,
         delimiter: str = "",
-        before: int | None = None,
+        before: int | str | None = None,
         limit: int = 50,
         **options: Unpack[ReadOptions],
     ) -> RecentAgents:
@@ -37,9 +37,9 @@ class AsyncActivityLog(AsyncGroup):
             prefix: Only agent ids with this prefix.
             delimiter: Group agents whose id contains this text, such as "/", after the prefix into
                 one entry, as a directory listing does.
-            before: Only agents whose last commit is before this commit_ts: `next` of the previous
-                page.
-            limit: The approximate page size.
+            before: Only agents whose last commit is before this commit_ts, or `next` of the
+                previous page.
+            limit: The most entries to return, up to 1,000.
             **options: `stale`; see `ReadOptions`.
 
         Returns:
@@ -49,9 +49,10 @@ class AsyncActivityLog(AsyncGroup):
             PermissionDeniedError: The user may read nothing in the namespace.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}
+        fields = {"prefix": prefix, "delimiter": delimiter, "limit": limit}
+        fields |= history.position_fields(before)
         request = self._scope.request(history_pb2.RecentAgentsRequest, options, **fields)
-        return await self._session.run(history.recent, request, RecentAgents, "agents")
+        return await self._session.run(history.recent_agents, request)
 
     async def idle_agents(
         self, agent_ids: Iterable[str], since: datetime, **options: Unpack[ReadOptions]
@@ -126,7 +127,7 @@ class AsyncActivityLog(AsyncGroup):
         fields = {"prefix": prefix, "before": before, "limit": limit}
         request = self._scope.request(history_pb2.RecentRunsRequest, options, **fields)
         request.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
-        return await self._session.run(history.recent, request, RecentRuns, "runs")
+        return await self._session.run(history.recent_runs, request)
 
     async def histogram(
         self,

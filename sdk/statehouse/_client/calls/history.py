@@ -1,10 +1,11 @@
 """Reads history: points in time, versions, diffs, provenance, activity and proofs."""
 
 import math
+import re
 import time
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from statehouse_proto.v2 import cluster_pb2, common_pb2
 from statehouse_proto.v2 import history_pb2 as wire
@@ -24,6 +25,7 @@ from statehouse.config import DEFAULT_NAMESPACE
 from statehouse.errors import (
     HistoryReplacedError,
     HistoryRewrittenError,
+    InvalidRequestError,
     PointOutOfRangeError,
     UnverifiableError,
 )
@@ -32,7 +34,8 @@ from statehouse.models.diff import Diff, KeyChange
 from statehouse.models.explanation import Explanation
 from statehouse.models.history import FieldBlame, Head, KeyVersion, Verification
 
-Page = TypeVar("Page", RecentAgents, RecentRuns)
+_INSIDE_COMMIT: Final = re.compile(r"([0-9]{1,19}):(.+)", re.DOTALL)
+"""A `next` of `RecentAgents`: a commit_ts, and the last of its agents that was listed."""
 
 _LINKS_PER_CALL: Final = 20_000
 """Each call has a deadline, so that a node that hangs cannot hold up its caller for good."""
@@ -195,13 +198,38 @@ async def cursor(session: Session, namespace: str, name: str) -> wire.Cursor:
 # -- Activity
 
 
-async def recent(session: Session, request: Any, kind: type[Page], field: str) -> Page:
-    """Fetch one page of recent agents or runs from `field` of each response."""
+def position_fields(before: int | str | None) -> dict[str, Any]:
+    """Return the fields of a request for the recent agents after a position."""
+    if not isinstance(before, str):
+        return {"before": before, "after_id": ""}
+    if not (position := _INSIDE_COMMIT.fullmatch(before)):
+        raise InvalidRequestError(f"before is {before!r}; pass a commit_ts, or a page's next")
+    return {"before": int(position[1]), "after_id": position[2]}
+
+
+def _position(commit_ts: int, after_id: str) -> int | str | None:
+    return f"{commit_ts}:{after_id}" if after_id else commit_ts or None
+
+
+async def recent_agents(session: Session, request: wire.RecentAgentsRequest) -> RecentAgents:
+    """Fetch one page of recent agents."""
     if not request.limit:
-        return kind((), request.before or None)
+        return RecentAgents((), _position(request.before, request.after_id))
     responses = await session.collect(request)
-    items = [item for response in responses for item in decode.from_wire(getattr(response, field))]
-    return kind(tuple(items), responses[-1].next or None)
+    agents = [item for response in responses for item in decode.from_wire(response.agents)]
+    last = responses[-1]
+    if not last.HasField("next_after_id") and (request.after_id or len(agents) > request.limit):
+        raise too_old_to("divide the agents of one commit into pages")
+    return RecentAgents(tuple(agents), _position(last.next, last.next_after_id))
+
+
+async def recent_runs(session: Session, request: wire.RecentRunsRequest) -> RecentRuns:
+    """Fetch one page of recent runs."""
+    if not request.limit:
+        return RecentRuns((), request.before or None)
+    responses = await session.collect(request)
+    runs = [item for response in responses for item in decode.from_wire(response.runs)]
+    return RecentRuns(tuple(runs), responses[-1].next or None)
 
 
 # -- Proofs

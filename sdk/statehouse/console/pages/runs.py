@@ -14,7 +14,7 @@ from statehouse import (
     PermissionDeniedError,
     ReplayEvent,
 )
-from statehouse.console.queries import AGENTS_PER_PAGE, NamespaceView
+from statehouse.console.queries import AGENTS_PER_PAGE, NamespaceView, commit_of
 from statehouse.console.request_context import RequestContext
 
 EVENTS_MAX: Final = 200
@@ -92,7 +92,7 @@ async def _log(view: NamespaceView, run_id: str, before: int | None) -> _Log:
     began_ts = run.first.commit_ts if run else 0
     agents = {item.agent_id for item in recent.agents if item.last.commit_ts >= began_ts}
     log = await _read_log(view, run_id, before, sorted(agents.union(run.agents if run else ())))
-    return log._replace(may_lack_agents=(recent.next or 0) > began_ts)
+    return log._replace(may_lack_agents=bool(recent.next) and commit_of(recent.next) >= began_ts)
 
 
 async def _read_log(

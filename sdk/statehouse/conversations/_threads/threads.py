@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from bisect import insort
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -322,13 +322,11 @@ class _ThreadSearch:
             sort_key_from=self.sort_key_min,
             sort_key_before=self._sort_key_before(),
         )
-        async for agent in candidates:
-            # A full page is final only once a candidate is strictly older than its last thread,
-            # because the index breaks ties in another way than `ListPosition`.
-            is_page_full = len(page) == self.limit
-            if is_page_full and agent.sort_key < position_of(page[-1]).sort_key:
+        async for agent in _in_list_order(candidates):
+            position = ListPosition(agent.sort_key, agent.agent_id)
+            if len(page) == self.limit and position < position_of(page[-1]):
                 break
-            if agent.agent_id in matches:
+            if agent.agent_id in matches or (self.before is not None and position >= self.before):
                 continue
             thread = await self._matching_thread(agent)
             if thread is None:
@@ -392,6 +390,21 @@ class _ThreadSearch:
 
     def _first_page(self, threads: Iterable[Thread]) -> list[Thread]:
         return sorted(threads, key=position_of, reverse=True)[: self.limit]
+
+
+async def _in_list_order(agents: AsyncIterator[FoundAgent]) -> AsyncIterator[FoundAgent]:
+    """Break the ties of the index as `ListPosition` does, so that a page checks only its threads.
+
+    All threads of one commit may have the same sort key.
+    """
+    tied: list[FoundAgent] = []
+    async for agent in agents:
+        if tied and agent.sort_key != tied[0].sort_key:
+            while tied:
+                yield tied.pop()
+        insort(tied, agent, key=lambda item: item.agent_id)
+    while tied:
+        yield tied.pop()
 
 
 class _OrderedResults:

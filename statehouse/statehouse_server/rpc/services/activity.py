@@ -55,18 +55,24 @@ class RecentActivity:
             readable = caller.granted_agents(READ, request.namespace) or ALL_AGENTS
             caller.require([Requirement(READ, request.namespace, *agents) for agents in readable])
 
+            after_id = request.after_id if request.HasField("after_id") else None
+
             def build(rows: list[Any]) -> history_pb2.RecentAgentsResponse:
                 response = history_pb2.RecentAgentsResponse(served_at=view.commit_ts)
+                next_page = NextPage(0)
                 for row in rows:
                     if isinstance(row, NextPage):
-                        response.next = row.before
+                        next_page = row
                     else:
                         _fill_agent(response.agents.add(), row)
+                response.next = next_page.before
+                if after_id is not None:
+                    response.next_after_id = next_page.after_name
                 return response
 
             page = _page(request.before, request.limit, view)
             scope = request.namespace, request.prefix, request.delimiter
-            rows = view.activity.agents(*scope, *page, readable)
+            rows = view.activity.agents(*scope, *page, readable, after_id)
             async for message in self._reads.stream(rows, _agent_bytes, build):
                 yield message
 

@@ -35,6 +35,21 @@ def ids(client, **filters):
     return [thread.thread_id for thread in find_threads(client, **filters)]
 
 
+def test_a_page_checks_only_its_own_threads_of_a_large_commit(client, monkeypatch):
+    names = [f"t{number:02}" for number in range(60)]
+    with client.begin_transaction() as tx:
+        for name in names:
+            tag_thread(tx, name, "own")
+    checked, decoder_of = [], threads.decoder_of
+    monkeypatch.setattr(
+        threads, "decoder_of", lambda name: checked.append(name) or decoder_of(name)
+    )
+    first = find_threads(client, limit=5)
+    second = find_threads(client, limit=5, cursor=first[-1].cursor)
+    assert [thread.agent_id for thread in first + second] == names[:-11:-1]
+    assert len(checked) == 10
+
+
 def test_the_count_is_that_of_the_planted_threads(client, monkeypatch):
     with client.begin_transaction() as tx:
         for number in range(12):

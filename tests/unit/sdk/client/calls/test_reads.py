@@ -5,7 +5,13 @@ import json
 from decimal import Decimal
 
 import pytest
-from statehouse.errors import HistoryRewrittenError, InvalidRequestError, TypeMismatchError
+from statehouse._client.calls import history
+from statehouse.errors import (
+    HistoryRewrittenError,
+    InvalidRequestError,
+    ProtocolError,
+    TypeMismatchError,
+)
 from statehouse.models import Head, Preview
 from statehouse_server.core.keys import Table, agent_key
 
@@ -158,6 +164,21 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
         assert [run.run_id for run in (await client.activity.recent_runs("a")).runs] == ["run of a"]
         assert await client.list_agents(live=True) == ["b", "chat/1", "chat/2"]
         assert (await client.activity.recent_agents(limit=0)).agents == ()
+
+    run_with_client(scenario)
+
+
+def test_a_node_that_cannot_divide_a_commit_is_refused(run_with_client, monkeypatch):
+    async def scenario(client):
+        async with client.begin_transaction() as tx:
+            for name in "abc":
+                tx.write(name, "k", 1)
+        first = await client.activity.recent_agents(limit=2)
+        monkeypatch.setattr(history, "position_fields", lambda before: {})
+        assert len((await client.activity.recent_agents(limit=3)).agents) == 3
+        with pytest.raises(ProtocolError, match="older than the client"):
+            await client.activity.recent_agents(limit=2)
+        assert [agent.agent_id for agent in first.agents] == ["a", "b"]
 
     run_with_client(scenario)
 
