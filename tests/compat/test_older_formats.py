@@ -5,7 +5,6 @@ while most commits were only in its log. Its archive also has `upgraded`, a copy
 without writing to it, and `upgraded.tar`, a backup that 0.4.0 took of that copy.
 """
 
-import subprocess
 import sys
 import tarfile
 from contextlib import closing
@@ -23,6 +22,7 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from statehouse import Statehouse, StatehouseError
 from tests.compat import features
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 ARCHIVES = Path(__file__).parents[1] / "data"
@@ -47,12 +47,12 @@ def extract(name, directory):
 
 def run(command, directory):
     program, *arguments = command.split()
-    return subprocess.run(
-        [Path(sys.executable).with_name(program), *arguments],
+    module = {"statehoused": "statehouse_server", "statehousectl": "statehouse.cli"}[program]
+    return forking.run(
+        [sys.executable, "-m", module, *arguments],
         cwd=directory,
         capture_output=True,
         text=True,
-        timeout=60,
     )
 
 

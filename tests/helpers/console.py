@@ -1,6 +1,7 @@
 """Runs `statehousectl console` in a subprocess."""
 
 import html
+import os
 import re
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from urllib.parse import urlencode, urlsplit
 
 from statehouse.testing import LocalCluster
 
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 _WITH_LIMITS = """
@@ -32,11 +34,13 @@ def running_console(
 
     `limits` replaces constants, such as `pages.threads.THREADS_PER_PAGE`.
     """
-    program = ["-c", _WITH_LIMITS.format(limits=limits)] if limits else ["-m", "statehouse.cli"]
+    with_limits = forking.script("statehouse.cli", _WITH_LIMITS.format(limits=limits))
+    program = ["-c", with_limits] if limits else ["-m", "statehouse.cli"]
     command = [sys.executable, *program, "--url", endpoints]
     command += ["--credentials", credentials] if credentials else []
     command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace", *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
+    environment = os.environ | forking.embedded_variables()
+    with forking.start(command, env=environment, stdout=subprocess.PIPE, text=True) as console:
         try:
             yield console.stdout.readline().strip()
         finally:

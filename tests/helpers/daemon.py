@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 DAEMON = (sys.executable, "-m", "statehouse_server.daemon")
@@ -18,7 +19,7 @@ def running(
 ) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
     """Yield the process and its client address once it reaches `phase`; stop it on exit."""
     with log.open("wb") as out:
-        process = subprocess.Popen(command, stdout=out, stderr=out)
+        process = forking.start(command, stdout=out, stderr=out)
     try:
         markers = (f"now={phase}", "listen=")
         eventually(lambda: all(word in log.read_text() for word in markers), timeout_s=WAIT_S)

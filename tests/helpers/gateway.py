@@ -10,6 +10,8 @@ from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
+from tests.helpers import forking
+
 
 class Response(NamedTuple):
     status: int
@@ -107,7 +109,8 @@ def running_gateway(url: Any, *options: str, **environment: str) -> Iterator[Gat
     command = [sys.executable, "-m", "statehouse.cli", "--url", str(url), "-o", "json", "serve"]
     command += ["--listen", "127.0.0.1:0", "--exit-with-parent", *options]
     inherited = {k: v for k, v in os.environ.items() if not k.startswith("STATEHOUSE_")}
-    with subprocess.Popen(
+    inherited |= forking.embedded_variables()
+    with forking.start(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=inherited | environment
     ) as process:
         try:

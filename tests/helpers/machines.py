@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import psutil
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
-from tests.helpers import markdown
+from tests.helpers import forking, markdown
 from tests.helpers.platforms import IS_LINUX
 from tests.helpers.waiting import eventually
 
@@ -60,10 +59,9 @@ class Machines:
         layout = LocalCluster(directory / "layout", nodes=size)
         self.nodes = [layout.node(number) for number in range(1, size + 1)]
         (directory / "starts").write_text(START_WRAPPER)
-        bin_directory = Path(sys.executable).parent
         self.environment = {
             **os.environ,
-            "PATH": f"{bin_directory}{os.pathsep}{os.environ['PATH']}",
+            "PATH": f"{forking.commands()}{os.pathsep}{os.environ['PATH']}",
             "BASH_ENV": str(directory / "starts"),
             "STATEHOUSE_URL": self.nodes[0].client_address,
         }

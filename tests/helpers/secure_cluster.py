@@ -1,7 +1,6 @@
 """A cluster with TLS and client authentication."""
 
 import signal
-import subprocess
 import tomllib
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -14,7 +13,7 @@ from statehouse.testing.processes import DAEMON
 from statehouse_proto.services import methods
 
 from statehouse import Statehouse, StatehouseError
-from tests.helpers import members
+from tests.helpers import forking, members
 from tests.helpers.waiting import eventually
 
 
@@ -81,7 +80,7 @@ class SecureCluster:
         flags += ["--name", node.name, "--data", str(node.data)]
         flags += ["--erased", str(erased)] if erased else ["--no-erasures"]
         restore = [*DAEMON[:-2], "restore", str(backup), *flags, *options]
-        result = subprocess.run(restore, check=True, capture_output=True, text=True, timeout=60)
+        result = forking.run(restore, check=True, capture_output=True, text=True)
         self.restore_warnings = result.stderr
         self.start(node, "--peers", f"{node.name}={node.peer_address}")
         try:

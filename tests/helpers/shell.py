@@ -9,16 +9,19 @@ from unittest import mock
 from statehouse.cli.main import run
 from statehouse.testing import LocalCluster
 
+from tests.helpers import forking
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.environment import environment_with
 
 CTL = [sys.executable, "-m", "statehouse.cli"]
 TIMEOUT_S = 120
 
-_EXEC_WITH_DEFAULT_SIGINT = (
-    "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL);"
-    " os.execv(sys.argv[1], sys.argv[1:])"
-)
+_WITH_DEFAULT_SIGINT = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+from statehouse.cli.__main__ import main
+main()
+"""
 
 
 class Shell:
@@ -48,21 +51,24 @@ class Shell:
         """Like `output`, but in a subprocess."""
         command = [*CTL, *arguments]
         return _stdout(
-            subprocess.run(
+            forking.run(
                 command,
                 env=self.environment,
                 capture_output=True,
                 text=True,
-                check=False,
-                timeout=TIMEOUT_S,
             )
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start the command in a subprocess, which the caller must stop."""
         # A test run in a shell's background ignores SIGINT, and its children would inherit that.
-        return subprocess.Popen(
-            [sys.executable, "-Sc", _EXEC_WITH_DEFAULT_SIGINT, *CTL, *arguments],
+        return forking.start(
+            [
+                sys.executable,
+                "-c",
+                forking.script("statehouse.cli", _WITH_DEFAULT_SIGINT),
+                *arguments,
+            ],
             env=self.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from statehouse.testing import LocalCluster, processes
 
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 _JUMP_NS = 2 * 24 * 60 * 60 * 10**9
@@ -34,7 +35,11 @@ class ShiftedCluster(LocalCluster):
         self._offset_file.write_bytes(bytes(8))
 
     def spawn(self, number):
-        script = "-c", _SHIFTED_DAEMON_SCRIPT, str(self._offset_file)
+        script = (
+            "-c",
+            forking.script("statehouse_server", _SHIFTED_DAEMON_SCRIPT),
+            str(self._offset_file),
+        )
         daemon = sys.executable, "-P", *script, "--disk-reserve-mib", "64", *self._flags
         with patch.object(processes, "DAEMON", daemon):
             return super().spawn(number)

@@ -1,11 +1,11 @@
 """A durable single-node cluster whose wall clock a test can shift between starts."""
 
 import os
-import subprocess
 import sys
 
 from statehouse.testing.processes import HOST, clean_environment, free_base_port
 
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 WAIT_S = 120
@@ -40,7 +40,7 @@ class ShiftedNode:
         command = self._command("--parent-pid", os.getpid())
         with self.log.open("ab") as log:
             self.skip_log()
-            self._process = subprocess.Popen(
+            self._process = forking.start(
                 command,
                 cwd=self.directory,
                 env=clean_environment(),
@@ -82,17 +82,16 @@ class ShiftedNode:
     def _command(self, *arguments):
         settings = "--name", "n1", "--listen", self.url, "--data", self.data, *self.flags
         arguments = self.clock_offset_s, *arguments, *settings, "--disk-reserve-mib", 64
-        return [sys.executable, "-P", "-c", _SHIFTED_DAEMON_SCRIPT, *map(str, arguments)]
+        script = forking.script("statehouse_server", _SHIFTED_DAEMON_SCRIPT)
+        return [sys.executable, "-P", "-c", script, *map(str, arguments)]
 
     def _run(self, command, settings):
-        result = subprocess.run(
+        result = forking.run(
             command,
             cwd=self.directory,
             env=clean_environment() | settings,
             capture_output=True,
             text=True,
-            timeout=WAIT_S,
-            check=False,
         )
         if result.returncode:
             raise RuntimeError(f"exit code {result.returncode}:\n{result.stdout}{result.stderr}")

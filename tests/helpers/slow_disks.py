@@ -3,6 +3,8 @@
 from statehouse.testing import processes
 from statehouse.testing.node import Node
 
+from tests.helpers import forking
+
 _FAULTS = {"slow", "hang", "hang-write", "hang-write-with-gil"}
 """The first two affect journal syncs, and the others RocksDB writes."""
 
@@ -41,10 +43,11 @@ main()
 def install(monkeypatch) -> None:
     """Make nodes that start from now on obey `set_disk`."""
     python, *_, reserve_flag, reserve_mib = processes.DAEMON
+    script = forking.script("statehouse_server", _SLOW_DISK_DAEMON_SCRIPT)
     monkeypatch.setattr(
         processes,
         "DAEMON",
-        (python, "-P", "-c", _SLOW_DISK_DAEMON_SCRIPT, reserve_flag, reserve_mib),
+        (python, "-P", "-c", script, reserve_flag, reserve_mib),
     )
 
 

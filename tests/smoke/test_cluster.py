@@ -2,7 +2,6 @@
 
 import json
 import math
-import subprocess
 import sys
 
 import pytest
@@ -11,7 +10,7 @@ from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
-from tests.helpers import members
+from tests.helpers import forking, members
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
@@ -25,7 +24,7 @@ def nodes():
 
 def statehousectl(url, *arguments):
     command = [sys.executable, "-m", "statehouse.cli", "--url", url, *arguments]
-    return subprocess.check_output(command, text=True)
+    return forking.check_output(command, text=True)
 
 
 def replayed(url, agent_id):
@@ -79,7 +78,7 @@ def test_a_restored_backup_replays_the_history_and_takes_writes(nodes, agent_id,
     node = LocalCluster(tmp_path / "restored", nodes=1).node(1)
     options = ["--name", "n1", "--data", str(tmp_path / "data")]
     options += ["--listen", node.client_address, "--peer-listen", node.peer_address]
-    subprocess.run([*DAEMON, "restore", backup, "--no-erasures", *options], check=True)
+    forking.run([*DAEMON, "restore", backup, "--no-erasures", *options], check=True)
     with running([*DAEMON, *options], tmp_path / "log") as (_, url), Statehouse(url) as client:
         client.put(agent_id, "limit", 300)
         assert replayed(url, agent_id) == [100, 250, 300]

@@ -6,9 +6,10 @@ import random
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import IO, Final, Self
 
 from statehouse.errors import StatehouseError
 
@@ -20,6 +21,9 @@ PEER_PORT_OFFSET: Final = 1000
 PORTS_PER_BLOCK: Final = 10
 # Below the kernel's ephemeral port range. Peer ports stay below 28,771, which test data uses.
 FREE_PORTS = range(20_000, 27_700, PORTS_PER_BLOCK)
+
+create_process: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen
+"""Starts every node. Statehouse's own tests replace it with a function that forks."""
 
 
 class ClusterError(StatehouseError):
@@ -36,17 +40,9 @@ class Process:
 
     @classmethod
     def start(cls, command: list[str], log: Path) -> Self:
-        """Start a command without `STATEHOUSE_*` variables, appending its output to `log`."""
+        """Start a detached command, appending its output to `log`."""
         with log.open("ab") as output:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=clean_environment(),
-                # Keep the caller's Ctrl-C from reaching it.
-                start_new_session=True,
-            )
+            process = start_detached(command, output)
         # It may outlive this process, so suppress Popen's ResourceWarning.
         process.returncode = 0
         return cls(process.pid, _started_ticks(process.pid))
@@ -63,6 +59,19 @@ class Process:
         # The command line is empty during exec, and during exit while sockets are still open.
         command_line = _command_line(self.pid)
         return not command_line or argument in command_line
+
+
+def start_detached(command: list[str], output: IO[bytes]) -> subprocess.Popen[bytes]:
+    """Start a command without `STATEHOUSE_*` variables, in a session of its own."""
+    return create_process(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        env=clean_environment(),
+        # Keep the caller's Ctrl-C from reaching it: a test's teardown may still need it.
+        start_new_session=True,
+    )
 
 
 def clean_environment() -> dict[str, str]:

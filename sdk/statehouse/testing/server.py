@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import IO, TYPE_CHECKING, Final, Self
 
 from statehouse._shared.extras import require_server
-from statehouse.testing.processes import DAEMON, HOST, ClusterError, clean_environment
+from statehouse.testing.processes import DAEMON, HOST, ClusterError, start_detached
 
 if TYPE_CHECKING:
     from statehouse._client.blocking.client import Statehouse
@@ -51,22 +51,8 @@ class Server:
         require_server()
         # An unnamed file needs no cleanup.
         with tempfile.TemporaryFile() as log:
-            self._process = subprocess.Popen(
-                [
-                    *DAEMON,
-                    "--use-memory",
-                    "--listen",
-                    f"{HOST}:0",
-                    "--parent-pid",
-                    str(os.getpid()),
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=clean_environment(),
-                # Keep Ctrl-C from reaching the node: test teardown may still need it.
-                start_new_session=True,
-            )
+            options = ["--use-memory", "--listen", f"{HOST}:0", "--parent-pid", str(os.getpid())]
+            self._process = start_detached([*DAEMON, *options], log)
             try:
                 # Overlap the client's slow import with the node's startup.
                 import_module("statehouse._client.blocking.client")

@@ -1,7 +1,6 @@
 """The chat history and the trace agree with what a LangGraph application showed."""
 
 import re
-import subprocess
 import sys
 import threading
 from contextlib import suppress
@@ -26,6 +25,7 @@ from tests.frameworks.support.chat_patterns import (
     say,
     sequence,
 )
+from tests.helpers import forking
 from tests.helpers.chat_history import all_pages, history_of, shown
 from tests.helpers.selection import slow
 
@@ -83,9 +83,7 @@ def test_the_history_of_an_imported_thread_is_the_chat_window(statehouse, tmp_pa
     database = str(tmp_path / "old.db")
     with SqliteSaver.from_conn_string(database) as saver:
         windows = {name: play(saver, Thread(name, "sync")) for name, play in PATTERNS.items()}
-    subprocess.run(
-        [sys.executable, "-m", "statehouse.integrations.importers", database], check=True
-    )
+    forking.run([sys.executable, "-m", "statehouse.integrations.importers", database], check=True)
     for name, window in windows.items():
         check_history(statehouse, Thread(name), window)
 

@@ -1,7 +1,6 @@
 """`find_threads` finds what each integration wrote, and agrees with the framework on its status."""
 
 import asyncio
-import subprocess
 import time
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
@@ -26,6 +25,7 @@ from tests.frameworks.conversations.thread_search_support import (
     run,
     status_of,
 )
+from tests.helpers import forking
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.served_node import serving
@@ -265,6 +265,6 @@ def test_a_restored_backup_has_the_status_of_its_point(tmp_path):
         run(saver, "later", user_id="ada")
         Shell(SharedDirectory(directory)).output("backup", str(backup))
     restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored, "--at", str(at)]
-    subprocess.run(restore, check=True, capture_output=True)
+    forking.run(restore, check=True, capture_output=True)
     with Statehouse(restored) as client:
         assert (ids(client, metadata={"user_id": "ada"}), status_of(client)) == (["t"], "waiting")

@@ -1,7 +1,6 @@
 """The oldest versions that Statehouse accepts in a bot, laid over this environment's."""
 
 import operator
-import subprocess
 import sys
 from importlib import import_module
 from importlib.metadata import version
@@ -22,6 +21,7 @@ from statehouse.testing import Server
 from scripts.environment import ROOT
 from statehouse import Statehouse, conversations, provenance
 from tests.frameworks.langgraph.oldest_support import OLDEST, run_with
+from tests.helpers import forking
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +125,7 @@ def check_trace_and_forget(url):
 
         forget = [sys.executable, "-P", "-m", "statehouse.cli", "--url", url, "forget"]
         options = ["--memories=profiles/ben", "--check=ben@example.com", "--reason=request"]
-        subprocess.run([*forget, "user_id=ben", *options, "--yes"], check=True)
+        forking.run([*forget, "user_id=ben", *options, "--yes"], check=True)
         assert bot.get_state(ben).values == {}
         assert store.get(("profiles", "ben"), "email") is None
         assert len(bot.get_state(eve).values["messages"]) == 2

@@ -6,7 +6,6 @@ differ in nothing else but the number of the latest commit, which every user may
 
 import json
 import re
-import subprocess
 import sys
 from urllib.parse import urlencode
 
@@ -16,6 +15,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.models import Grant
 
 from statehouse import StatehouseError, provenance
+from tests.helpers import forking
 from tests.helpers.console import Browser, running_console, text_of
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster
@@ -132,7 +132,7 @@ def through_the_cli(url, credentials):
     seen = {}
     for text in (WRONG, SECRET):
         arguments = ["-o", "json", "threads", "--search", text]
-        done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=True)
+        done = forking.run([*command, *arguments], capture_output=True, text=True, check=True)
         seen[f"threads --search {text}"] = done.stdout, done.stderr
     return seen
 

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import signal
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
@@ -323,8 +322,8 @@ def test_a_node_that_forwards_a_privileged_call_logs_its_client(secure):
     eventually(lambda: re.search(line, first.log.read_text()))
 
 
+@pytest.mark.usefixtures("commands")
 def test_the_auditing_guide(secure, tmp_path, monkeypatch):
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     page = markdown.snippets("docs/auditing.md", GUIDE.read_text("utf-8"))
     executed = markdown.run(page, directory=tmp_path, environment=os.environ, replacements={})
     assert executed == len(page)

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 from statehouse import Statehouse
+from tests.helpers import forking
 from tests.helpers.shell import CTL, Shell
 from tests.helpers.waiting import eventually
 
@@ -93,12 +94,10 @@ def test_status_shows_three_nodes_and_one_leader(ctl):
 
 
 def test_unreachable_server_prints_an_error_and_exits_with_1():
-    result = subprocess.run(
+    result = forking.run(
         [*CTL, "--address", "127.0.0.1:1", "--timeout", "1", "health"],
         capture_output=True,
         text=True,
-        check=False,
-        timeout=30,
     )
     assert (result.returncode, result.stdout) == (1, "")
     assert result.stderr.startswith("Error: ")

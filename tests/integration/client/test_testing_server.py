@@ -78,6 +78,7 @@ def has_exited(pid):
         return True
 
 
+@pytest.mark.cold_start
 def test_files_in_the_working_directory_do_not_shadow_the_servers_modules(tmp_path, monkeypatch):
     (tmp_path / "click.py").write_text("raise SystemExit('this is a file of the agent')")
     monkeypatch.chdir(tmp_path)

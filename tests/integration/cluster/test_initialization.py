@@ -2,14 +2,13 @@
 
 import shutil
 import signal
-import subprocess
 
 import pytest
 from statehouse.errors import MembershipError
 from statehouse.testing.processes import DAEMON
 
 from statehouse import PermissionDeniedError, Statehouse, UnavailableError
-from tests.helpers import members
+from tests.helpers import forking, members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -40,7 +39,7 @@ def test_cluster_that_lost_all_disks_waits_for_a_restore(tmp_path):
             admin.put("scout", "goal", "water")
         backup = [DAEMON[0], "-m", "statehouse.cli", "backup", tmp_path / "backup"]
         backup += ["--url", first.client_address, "--credentials", credentials]
-        subprocess.run(backup, check=True, capture_output=True, timeout=60)
+        forking.run(backup, check=True, capture_output=True)
         lose_disks(cluster)
 
         # A request that fails does not take effect when the missing node starts.
@@ -65,7 +64,7 @@ def test_cluster_that_lost_all_disks_waits_for_a_restore(tmp_path):
         assert first.wait_for_exit(20)
         restore = [*DAEMON[:-2], "restore", tmp_path / "backup", "--no-erasures"]
         restore += ["--listen", first.client_address, "--peer-listen", first.peer_address]
-        subprocess.run([*restore, "--data", first.data], check=True, timeout=60)
+        forking.run([*restore, "--data", first.data], check=True)
         start(cluster, first, "serving")
         with cluster.client() as admin:
             members.add(admin, second.peer_address)
@@ -93,7 +92,7 @@ def test_only_admin_administers_a_cluster_without_users(tmp_path):
             backup = [DAEMON[0], "-m", "statehouse.cli", "backup", tmp_path / "backup"]
             backup += ["--url", cluster.nodes[0].client_address]
             backup += ["--credentials", tmp_path / "certs/guest.toml"]
-            result = subprocess.run(backup, check=False, capture_output=True, text=True, timeout=60)
+            result = forking.run(backup, capture_output=True, text=True)
             assert (result.returncode, "only the user admin may" in result.stderr) == (1, True)
             admin.auth.set_user("admin", ["admin"])
             assert [user.name for user in admin.auth.describe().users] == ["admin"]

@@ -1,7 +1,6 @@
 """A user with few grants starts where there is something to read, and reaches all of it."""
 
 import re
-import subprocess
 import sys
 from contextlib import contextmanager
 
@@ -9,6 +8,7 @@ import pytest
 from statehouse.models import Grant
 
 from statehouse import InvalidRequestError, PermissionDeniedError
+from tests.helpers import forking
 from tests.helpers.console import Browser, get, link_in, running_console
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -89,9 +89,9 @@ def test_a_namespace_that_the_user_may_not_read_is_not_called_empty(secure):
     command = [sys.executable, "-m", "statehouse.cli", "--url", secure.nodes[0].client_address]
     command += ["--credentials", str(secure.directory / "certs/newcomer.toml")]
     for arguments in (["agents"], ["threads", "--inbox"]):
-        refused = subprocess.run([*command, *arguments], capture_output=True, check=False)
+        refused = forking.run([*command, *arguments], capture_output=True)
         assert (refused.stdout, b"may not read" in refused.stderr) == (b"", True)
-    assert b"No thread" in subprocess.check_output([*command, "--namespace", "fresh", "threads"])
+    assert b"No thread" in forking.check_output([*command, "--namespace", "fresh", "threads"])
 
 
 def test_a_user_who_may_read_an_empty_namespace_stays_in_it(secure):

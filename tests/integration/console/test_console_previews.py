@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 import sys
 
 import pytest
@@ -10,6 +9,7 @@ from statehouse.conversations import impact
 from statehouse.integrations.chat import Chat
 
 from statehouse import Statehouse, TooLargeError, provenance
+from tests.helpers import forking
 from tests.helpers.console import (
     Browser,
     fields_in,
@@ -171,9 +171,9 @@ def test_what_is_too_large_says_so_before_the_click(browser, client, directory):
     assert (len(plan.written), plan.too_large) == (1500, str(refusal.value))
     command = [sys.executable, "-m", "statehouse.cli", "--url", directory, "-o", "json"]
     command += ["merge", "big-fork", "big", "--dry-run"]
-    refused = subprocess.run(command, capture_output=True, text=True, check=False)
+    refused = forking.run(command, capture_output=True, text=True)
     assert (refused.returncode, "--no-atomic" in refused.stderr) == (1, True)
-    listed = json.loads(subprocess.check_output([*command, "--no-atomic"]))
+    listed = json.loads(forking.check_output([*command, "--no-atomic"]))
     assert (len(listed["written"]), listed["too_large"]) == (1500, "")
 
 

@@ -1,10 +1,8 @@
 """An erased value remains in no file of any node, including nodes that were offline."""
 
 import os
-import sys
 from base64 import b64encode
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from statehouse._client.calls import reads
@@ -23,10 +21,10 @@ from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import texts_in_files
 
 
+@pytest.mark.usefixtures("commands")
 def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
-    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     snippets = section("Erasing personal data (GDPR)")
     assert markdown.run(snippets, directory=tmp_path, environment=os.environ, replacements={})
 

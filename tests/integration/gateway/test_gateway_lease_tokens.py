@@ -1,12 +1,11 @@
 """What a lease's token and epoch permit over HTTP."""
 
-import subprocess
-
 import pytest
 from statehouse.cli.main import run as statehousectl
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
 
+from tests.helpers import forking
 from tests.helpers.gateway import acquire_lease, lease_header, put, running_gateway
 from tests.helpers.serving import serving
 
@@ -93,7 +92,7 @@ def test_a_token_from_before_a_restore_is_lower_and_permits_nothing(tmp_path):
         old = acquire_lease(gateway, "account")
     options = "--name", "n1", "--data", restored.data, "--listen", restored.client_address
     options += "--peer-listen", restored.peer_address, "--no-erasures"
-    subprocess.run([*DAEMON[:-2], "restore", backup, *options], check=True, timeout=120)
+    forking.run([*DAEMON[:-2], "restore", backup, *options], check=True)
 
     with serving(restored), running_gateway(restored.client_address) as gateway:
         while gateway.put("account", "balance", 100) < old["token"] - 1:

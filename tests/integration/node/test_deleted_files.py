@@ -13,6 +13,7 @@ from statehouse_cluster.restart_check import SEGMENT_CHECK_INTERVAL_S
 from statehouse_server.recovery import force_new_cluster
 
 from statehouse import Statehouse, StatehouseError
+from tests.helpers import forking
 from tests.helpers.daemon import DAEMON, WAIT_S, running
 from tests.helpers.embedded import contents, node_pid
 from tests.helpers.prerequisites import skip_if
@@ -42,7 +43,7 @@ def assert_keys(client: Statehouse, keys) -> None:
 def recover(source: Path, target: Path, *options: str) -> subprocess.CompletedProcess[str]:
     command = [*DAEMON, "recover", "--from", str(source), "--new-cluster", "--no-erasures"]
     command += ["--name", "n1", "--data", str(target), *options]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
+    return forking.run(command, capture_output=True, text=True)
 
 
 def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_cluster, tmp_path):

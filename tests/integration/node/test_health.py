@@ -1,6 +1,5 @@
 """Hung and slow disks on real processes."""
 
-import subprocess
 import sys
 import time
 
@@ -10,7 +9,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from statehouse.testing.processes import clean_environment
 
 from statehouse import Statehouse
-from tests.helpers import members, slow_disks
+from tests.helpers import forking, members, slow_disks
 from tests.helpers.slow_disks import set_disk
 from tests.helpers.waiting import eventually
 
@@ -25,12 +24,11 @@ def cluster(fresh_cluster, monkeypatch):
 
 def ctl(cluster, *arguments):
     command = [sys.executable, "-P", "-m", "statehouse.cli", "--address", cluster.endpoints]
-    return subprocess.run(
+    return forking.run(
         [*command, "cluster", *arguments],
         env=clean_environment(),
         capture_output=True,
         text=True,
-        check=False,
     )
 
 

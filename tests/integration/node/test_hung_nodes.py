@@ -18,6 +18,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from statehouse.testing import LocalCluster
 
+from tests.helpers import forking
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
@@ -58,7 +59,7 @@ def scrape(address):
 
 def observe(cluster, http):
     command = [sys.executable, "-m", "statehouse.cli", "--url", cluster.endpoints, "-o", "json"]
-    status = subprocess.run([*command, "cluster", "status"], capture_output=True, check=False)
+    status = forking.run([*command, "cluster", "status"], capture_output=True)
     return Observation(
         json.loads(status.stdout)["problems"],
         {name: scrape(address) for name, address in http.items()},

@@ -3,6 +3,7 @@
 import pytest
 from statehouse.testing import processes
 
+from tests.helpers import forking
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -32,7 +33,8 @@ main()
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     python, *_, reserve_flag, reserve_mib = processes.DAEMON
-    daemon = python, "-P", "-c", DAEMON_WITH_SLOW_OPERATIONS, reserve_flag, reserve_mib
+    script = forking.script("statehouse_server", DAEMON_WITH_SLOW_OPERATIONS)
+    daemon = python, "-P", "-c", script, reserve_flag, reserve_mib
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(processes, "DAEMON", daemon)
         with SecureCluster(tmp_path_factory.mktemp("slow"), nodes=1) as cluster:

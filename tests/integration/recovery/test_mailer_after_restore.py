@@ -1,6 +1,5 @@
 """The worker of docs/sdk/watches.md mails every order, although a restore reuses commit numbers."""
 
-import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -9,11 +8,12 @@ from unittest.mock import Mock
 from statehouse.errors import WatchTimeoutError
 
 from statehouse import Statehouse
+from tests.helpers import forking
 
 
 def run(module, *arguments):
     command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
-    subprocess.run(command, capture_output=True, check=True, timeout=120)
+    forking.run(command, capture_output=True, check=True)
 
 
 def test_a_new_order_does_not_get_the_idempotency_key_of_a_lost_one(tmp_path):

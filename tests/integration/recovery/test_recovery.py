@@ -1,7 +1,6 @@
 """Recovery from permanent quorum loss using one node's data directory, which is not modified."""
 
 import hashlib
-import subprocess
 from functools import partial
 
 import msgspec
@@ -11,7 +10,7 @@ from statehouse.testing import LocalCluster
 from statehouse_cluster.disk.identity import DataDirectory
 
 from statehouse import Statehouse
-from tests.helpers import members
+from tests.helpers import forking, members
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
@@ -32,7 +31,7 @@ def fingerprint(directory):
 
 def recover(*arguments):
     command = [*DAEMON, "recover", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    return forking.run(command, capture_output=True, text=True)
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,5 @@
 """A restore repeats each erasure of the log for exactly the commits that came before it."""
 
-import subprocess
 import sys
 from dataclasses import replace
 
@@ -13,6 +12,7 @@ from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import ATTRIBUTES, Erasure, Fork, Removal, Rule
 from statehouse_server.recovery.errors import RecoveryError
 
+from tests.helpers import forking
 from tests.helpers.backups import back_up
 from tests.oracle.writing import delete, system_operation, write
 
@@ -323,5 +323,5 @@ def test_command_fails_if_it_empties_a_pruned_thread(world):
     command = [sys.executable, "-m", "statehouse_server", "restore", str(first.back_up())]
     for at, code in ((point, 1), (rewritten, 0)):
         options = ["--no-erasures", "--data", str(world.path()), "--at", str(at)]
-        done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+        done = forking.run([*command, *options], capture_output=True, text=True)
         assert (done.returncode, done.stderr.endswith("\n  default/a\n")) == (code, bool(code))

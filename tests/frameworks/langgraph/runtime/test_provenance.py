@@ -2,7 +2,6 @@
 
 import asyncio
 import operator
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated, TypedDict
@@ -24,6 +23,7 @@ from statehouse.testing import Server
 
 from statehouse import Statehouse, check_events, conversations, provenance
 from tests.frameworks.support.langgraph_support import POLICY_NAMESPACE, refund_agent
+from tests.helpers import forking
 from tests.helpers.commits import commits_after
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
@@ -429,7 +429,7 @@ def test_a_restored_backup_keeps_the_provenance(tmp_path):
     for options, names in (([], ["bob", "cy"]), (["--at", str(at)], ["bob"])):
         restored = tmp_path / names[-1]
         restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored, *options]
-        subprocess.run(restore, check=True, capture_output=True)
+        forking.run(restore, check=True, capture_output=True)
         with Statehouse(restored) as client:
             readers = conversations.impact(client, "store/policy", ":limit").readers
             assert [reader.agent_id for reader in readers] == names

@@ -57,6 +57,7 @@ from statehouse import (
 )
 from tests.frameworks.support.databases import as_new_role, create_database
 from tests.frameworks.support.langgraph_support import with_deltas
+from tests.helpers import forking
 from tests.helpers.console import Browser, running_console
 from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.selection import slow
@@ -959,7 +960,7 @@ def test_what_0_5_0_imported_needs_force_once(source, ours, statehouse, url, tmp
     environment = checkout.environment(checkout.export("2e071215", tmp_path / "release"))
     environment |= {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": statehouse.namespace}
     command = [sys.executable, "-P", "-m", "statehouse.integrations.importers", source.location]
-    subprocess.run(command, env=environment, check=True)
+    forking.run(command, env=environment, check=True)
     statehouse.erase("erased", everything=True, remove=True, timeout=0)
     source.say("grown", "more")
     source.clear("cleared before")
@@ -983,7 +984,7 @@ def test_a_copy_of_an_earlier_release_goes_on_with_its_source(new_source, source
     source.remember("grown", "tea", ttl=60)
     environment = checkout.environment(checkout.export(commit, tmp_path / "release"))
     command = [sys.executable, "-P", "-m", "statehouse.integrations.importers", source.location]
-    subprocess.run([*command, *options], env=environment, check=True)
+    forking.run([*command, *options], env=environment, check=True)
     eventually(lambda: not is_open(directory))
 
     with Statehouse(str(directory)) as client:

@@ -15,6 +15,7 @@ from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
 
 from statehouse import Statehouse
+from tests.helpers import forking
 from tests.helpers.daemon import DAEMON
 from tests.helpers.waiting import eventually
 
@@ -88,7 +89,7 @@ def test_summary_describes_the_backup_and_not_the_repeated_erasure(ctl, client, 
     backdate(tmp_path / "new", tmp_path / "old", 5 * HOUR_US)
     erased_at = erase(client, "thread")
     restore = ["restore", tmp_path / "old", "--erased", "-", "--data", tmp_path / "data"]
-    summary = subprocess.run(
+    summary = forking.run(
         [*DAEMON, *restore], input=ctl("erasures").out, capture_output=True, text=True, check=True
     ).stdout
     assert "Z, 5 h " in summary.splitlines()[0]
@@ -114,14 +115,12 @@ def test_restore_refuses_a_damaged_log_and_counts_what_it_skips(ctl, client, tmp
     ]
 
     damaged = log.read_text().replace("ticket-72", "ticket-73")
-    refused = subprocess.run(restore, input=damaged, capture_output=True, text=True, check=False)
+    refused = forking.run(restore, input=damaged, capture_output=True, text=True)
     assert refused.returncode != 0
     assert "line 1: it does not match its checksum" in refused.stderr
     assert not list(tmp_path.glob("data/*"))
 
-    done = subprocess.run(
-        restore, input=log.read_text(), capture_output=True, text=True, check=True
-    )
+    done = forking.run(restore, input=log.read_text(), capture_output=True, text=True, check=True)
     assert "\n  1 of agents that this data does not have\n" in done.stdout
 
 
@@ -147,7 +146,7 @@ def test_a_redirected_follower_stops_once_its_file_was_replaced(server, client, 
     command = [sys.executable, "-m", "statehouse.cli", "--url", server.url, "erasures", "--follow"]
     with (
         log.open("ab") as file,
-        subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE, text=True) as follower,
+        forking.start(command, stdout=file, stderr=subprocess.PIPE, text=True) as follower,
     ):
         try:
             # The second erasure is made after the first export, so only following can write it.
@@ -278,7 +277,7 @@ def test_no_erased_value_is_restored_after_killed_compactions(ctl, client, tmp_p
         client.put(agent, "message", "private")
     assert ctl("backup", tmp_path / "backup").code == 0
     follow = [sys.executable, "-m", "statehouse.cli", "erasures", "--follow", log]
-    with subprocess.Popen(follow, stdout=subprocess.DEVNULL) as follower:
+    with forking.start(follow, stdout=subprocess.DEVNULL) as follower:
         try:
             eventually(log.exists)
             # Killed before the renaming, not killed, and killed after the renaming.
@@ -293,7 +292,7 @@ def test_no_erased_value_is_restored_after_killed_compactions(ctl, client, tmp_p
             follower.kill()
     data = tmp_path / "data"
     restore = [*DAEMON, "restore", tmp_path / "backup", "--erased", log, "--data", data]
-    subprocess.run(restore, check=True, capture_output=True, timeout=120)
+    forking.run(restore, check=True, capture_output=True)
     with Statehouse(str(data), namespace=client.namespace) as restored:
         assert restored.get("bystander", "message") == "private"
         assert [restored.get(agent, "message") for agent in agents] == [None] * 6

@@ -18,6 +18,7 @@ from statehouse.testing import Server
 from statehouse_platform import IS_POSIX
 
 from statehouse import Statehouse
+from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
 FIRST_REQUESTS = 11
@@ -156,7 +157,7 @@ def start(server):
         # A shell's background job ignores SIGINT, and so would its children.
         previous = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
-            processes.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+            processes.append(forking.start(command, stderr=subprocess.PIPE, text=True))
         finally:
             signal.signal(signal.SIGINT, previous)
         return processes[-1]

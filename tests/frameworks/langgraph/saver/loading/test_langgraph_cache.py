@@ -5,7 +5,6 @@ import gc
 import os
 import random
 import shutil
-import subprocess
 import sys
 import time
 from contextlib import AsyncExitStack, suppress
@@ -46,6 +45,7 @@ from statehouse import (
     conversations,
 )
 from tests.frameworks.support.listing_support import record_reads
+from tests.helpers import forking
 from tests.helpers.daemon import DAEMON
 from tests.helpers.served_node import run, serving
 
@@ -677,7 +677,7 @@ def test_a_run_that_outlives_a_recovery_reuses_no_chunk_of_the_old_cluster(tmp_p
         shutil.rmtree(node.data)
         command = [*DAEMON, "recover", "--from", backup, "--new-cluster", "--data", node.data]
         command += ["--listen", node.client_address, "--peer-listen", node.peer_address]
-        subprocess.run(command, check=True, timeout=60)
+        forking.run(command, check=True)
         cluster.start()
         # Another worker takes the thread to the same version, with other chunks.
         with StatehouseSaver(cluster.endpoints) as other:

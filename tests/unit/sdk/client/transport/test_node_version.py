@@ -1,10 +1,11 @@
 """A client that is newer than a node says so once."""
 
-import subprocess
 import sys
 
 import pytest
 from statehouse._client.transport import node_version
+
+from tests.helpers import forking
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +34,6 @@ def test_the_command_line_warns_on_standard_error(fake):
     for node in fake.nodes:
         node.version = "0.6.0"
     command = [sys.executable, "-P", "-m", "statehouse.cli", "--url", fake.url, "keys", "a"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    result = forking.run(command, capture_output=True, text=True)
     assert result.stderr.count("older than this client") == 1
     assert "older" not in result.stdout
