@@ -81,7 +81,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [tests, frameworks console, checks wheels meter, newest, deploy]
+        part: [tests serial embedded, slow, frameworks console, checks wheels meter, newest, deploy]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

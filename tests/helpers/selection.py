@@ -6,7 +6,7 @@ import pytest
 
 
 def slow(values: Iterable[object]) -> list[object]:
-    """Mark the values of one parameter, so that only `.ci/run --full` runs them."""
+    """Mark the values of one parameter as slow."""
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
 
 

@@ -16,7 +16,7 @@ from tests.simulation.simulation import Simulation
 
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(600)
 
 SEED_BY_MUTANT = {seed.mutant: seed.number for seed in known_seeds() if seed.mutant}
 

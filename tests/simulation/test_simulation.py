@@ -31,7 +31,7 @@ OPERATIONS_MIN = 30_000
 FAULTS_MIN = 5_000
 TIMEOUT_S = 1800
 
-pytestmark = pytest.mark.timeout(TIMEOUT_S)
+pytestmark = pytest.mark.timeout(600)
 
 
 def simulate(*arguments, timeout=600, **environment):
@@ -51,6 +51,7 @@ def traces(run):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S)
 def test_regression_seeds_pass():
     for number, *workloads in sorted({(seed.number, *seed.workloads) for seed in known_seeds()}):
         run = simulate("--seeds", 1, "--start", number, "--workloads", *workloads)
@@ -168,6 +169,7 @@ def test_seeds_cover_every_kind_of_cluster_and_fault():
 
 # This test uses two CPUs by itself, so it comes after the others.
 @pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S)
 def test_guarantees_hold_under_faults():
     """The script also fails unless every kind of fault was completed; see summary.py."""
     run = simulate("--seeds", SEEDS, "--jobs", 2, timeout=TIMEOUT_S - 10)
