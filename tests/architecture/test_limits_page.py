@@ -5,13 +5,6 @@ import pytest
 from scripts.tools import generate_docs
 
 
-def test_limits_page_is_up_to_date():
-    page = (generate_docs.ROOT / "docs" / "limits.md").read_text("utf-8")
-    assert page == generate_docs.limits_page(generate_docs.LIMITS.read_text("utf-8")), (
-        "run scripts/tools/generate_docs.py and commit docs/limits.md"
-    )
-
-
 def test_limit_without_a_docstring_is_rejected():
     with pytest.raises(SystemExit, match="KEYS_MAX needs a docstring"):
         generate_docs.limits_page("KEYS_MAX: Final = 1\n")

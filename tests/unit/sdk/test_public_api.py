@@ -1,10 +1,13 @@
 """Checks that hold for every public class, method and function."""
 
+import ast
+import functools
 import inspect
 import re
 import subprocess
 import sys
 import typing
+from pathlib import Path
 
 import pytest
 import statehouse.errors
@@ -28,6 +31,12 @@ V1_METHODS = {
     "replay_pretty",
     "scan_prefix",
 }
+
+
+@functools.cache
+def definitions_in(file):
+    statements = ast.parse(Path(file).read_bytes()).body
+    return {statement.name: statement for statement in statements if hasattr(statement, "name")}
 
 
 def public_methods(cls):
@@ -63,8 +72,12 @@ def test_importing_the_package_loads_no_submodule_or_server_dependency():
 
 @pytest.mark.parametrize("name", EXPORTS)
 def test_export_and_its_methods_have_docstrings(name):
-    assert inspect.getdoc(EXPORTS[name])
-    for member_name, member in getattr(EXPORTS[name], "__dict__", {}).items():
+    export = EXPORTS[name]
+    if inspect.isclass(export) or inspect.isfunction(export):
+        # `inspect.getdoc` would take a base class's docstring, or the one that a dataclass gets.
+        definition = definitions_in(inspect.getsourcefile(export))[export.__name__]
+        assert ast.get_docstring(definition)
+    for member_name, member in getattr(export, "__dict__", {}).items():
         if inspect.isfunction(member) and not member_name.startswith("_"):
             assert inspect.getdoc(member), member_name
 
