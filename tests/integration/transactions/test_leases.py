@@ -3,10 +3,11 @@
 import asyncio
 import sys
 import threading
-import time
 from datetime import timedelta
+from unittest.mock import create_autospec
 
 import pytest
+from statehouse_server.node.expiry import ExpiryWorker
 
 from statehouse import (
     AsyncStatehouse,
@@ -44,10 +45,19 @@ def test_value_with_a_ttl_expires(client):
     first = client.put("a", "k", 1, ttl=1)
     assert client.get_state("a", "k", at=first).value == 1
     eventually(lambda: not client.get_state("a", "k").exists)
-    time.sleep(0.3)
+    # Values expire in the order of their deadlines, and the replaced one had the earlier.
     assert client.get_state("a", "kept").value == 2
 
 
+@pytest.fixture
+def _counted_waits(monkeypatch):
+    original = ExpiryWorker.wait_for_end
+    monkeypatch.setattr(
+        ExpiryWorker, "wait_for_end", create_autospec(original, side_effect=original)
+    )
+
+
+@pytest.mark.usefixtures("_counted_waits")
 @with_client
 def test_lease_has_one_holder_and_others_wait(client):
     order = []
@@ -60,7 +70,7 @@ def test_lease_has_one_holder_and_others_wait(client):
     with client.lease("a", "lock", holder="first", ttl=3600) as lease:
         waiter = threading.Thread(target=second)
         waiter.start()
-        time.sleep(0.3)
+        eventually(lambda: ExpiryWorker.wait_for_end.called)
         (held,) = client.leases.list("a")
         assert (held.holder, held.commit_ts) == ("first", lease.token.commit_ts)
         order.append("first")

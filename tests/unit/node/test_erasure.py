@@ -7,6 +7,7 @@ import os
 import shutil
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
+from unittest.mock import create_autospec
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
@@ -60,10 +61,16 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
     apply(2, system_operation(Erasure("k")))
     apply(3, write("l"))
 
+    confirm = create_autospec(ErasureWorker._confirm, side_effect=ErasureWorker._confirm)
+    monkeypatch.setattr(ErasureWorker, "_confirm", confirm)
+
     async def scenario():
         worker, faults = _start_erasure_worker(store, tmp_path, lambda _index: None)
         for close_reader in (replaced_view.close, verification.close):
-            await asyncio.sleep(0.5)
+            confirm.reset_mock()
+            # When the second attempt begins, the first has ended.
+            while confirm.call_count < 2 and not (store.erased_through or faults):
+                await asyncio.sleep(0.01)
             assert any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
             assert not store.erased_through
             close_reader()

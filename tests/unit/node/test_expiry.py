@@ -144,7 +144,9 @@ def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
         async with serving(tmp_path) as server:
             await server.commit(acquire("a", "lock", 1))
             server.consensus.follow(server.consensus.other)
-            await asyncio.sleep(1.2)
+            while server.node._expiry._task:
+                await asyncio.sleep(0.001)
+            await asyncio.sleep(1.2)  # The TTL passes.
             with server.node._store.view() as view:
                 assert list(view.timers.leases())
             server.consensus.lead()

@@ -14,10 +14,12 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation, Submission, Transaction
 from statehouse_server.node import async_bridge
 from statehouse_server.node import node as node_module
+from statehouse_server.node.async_bridge import CommitsInFlight
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.status import Phase
 
 from tests.helpers.served_node import run, serving
+from tests.helpers.suspension import until_suspended_in
 
 
 def submission(sequence=1):
@@ -300,7 +302,7 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
             commit = asyncio.create_task(server.node.commit(submission()))
             await asyncio.sleep(0)
             drain = asyncio.create_task(server.node.drain())
-            await asyncio.sleep(0.05)
+            await until_suspended_in(CommitsInFlight.wait_for_earlier)
             assert not drain.done()
             server.consensus.release()
             await drain

@@ -126,7 +126,8 @@ def test_call_of_a_client_that_never_reads_is_ended(clock):
         stalled = asyncio.create_task(send(budget, Client("stalled", reads=False), b"x"))
         await asyncio.sleep(0)
         budget.sweep()
-        await asyncio.wait([stalled], timeout=0.01)
+        for _ in range(5):  # A cancellation would arrive within two turns of the loop.
+            await asyncio.sleep(0)
         assert not stalled.done()
         clock.now_s += limits.CALL_TIME_MS_MAX / 1000
         budget.sweep()

@@ -25,6 +25,7 @@ from statehouse_server.storage.views import StateView
 from tests.helpers.fast_path import FastCall
 from tests.helpers.heap import allocated_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
+from tests.helpers.suspension import until_suspended_in
 
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -436,6 +437,10 @@ def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
     run(scenario)
 
 
+async def until_reading_pauses():
+    await until_suspended_in(exchange_module._Stream._next_request, awaiting=asyncio.Event.wait)
+
+
 @over_both_transports
 def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
@@ -451,7 +456,7 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
                 await stream.send(commit(number))
             while len(node.consensus.held) < 4:
                 await asyncio.sleep(0.001)
-            await asyncio.sleep(0.05)
+            await until_reading_pauses()
             assert node.consensus.proposed == 4
             # Waiting calls must not be buffered: thousands of streams may each hold megabytes.
             assert sum(map(bool, payloads)) == 4
@@ -482,7 +487,7 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
                 await asyncio.sleep(0.001)
             for number in range(sent_count + 1, sent_count + 21):
                 await stream.send(commit(number))
-            await asyncio.sleep(0.05)
+            await until_reading_pauses()
             assert node.consensus.proposed <= sent_count + 1
             may_write.set()
             assert set(await stream.replies(sent_count + 20)) == set(range(1, sent_count + 21))

@@ -15,6 +15,7 @@ from statehouse_server.rpc.services import watch
 from statehouse_server.rpc.services.events import EventScope
 
 from tests.helpers.served_node import run, serving
+from tests.helpers.suspension import until_suspended_in
 
 WATCHERS = 40
 
@@ -265,7 +266,7 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
                 response_budget.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
                 await node.commit(("a", "k", "1"))
                 message = asyncio.create_task(anext(batches))
-                await asyncio.sleep(0.1)
+                await until_suspended_in(ResponseBudget.wait_for_node)
                 assert not message.done()
                 response_budget.unsent_bytes = 0
                 assert state_pb2.ReplayResponse.FromString(await message).served_at == 1

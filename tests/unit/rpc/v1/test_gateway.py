@@ -9,6 +9,7 @@ from statehouse_server.rpc.v1 import gateway, leader_route
 from statehouse_server.rpc.v1.values import NESTING_MAX
 
 from tests.helpers.served_node import CallError, fork, label, run, serving
+from tests.helpers.suspension import until_suspended_in
 
 Code = grpc.StatusCode
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -260,7 +261,7 @@ def test_commit_waits_for_a_leader(tmp_path):
             node.consensus.follow(None)
             commit = asyncio.create_task(node.call("v1", "Commit", txn_id=txn_id))
             read = asyncio.create_task(node.call("v1", "ListKeys", **AGENT))
-            await asyncio.sleep(0.1)
+            await until_suspended_in(leader_route._Retries.after, calls=2)
             assert not commit.done()
             node.consensus.lead()
             assert (await commit).commit_ts == 1

@@ -3,6 +3,7 @@
 import threading
 import time
 from queue import SimpleQueue
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -209,9 +210,10 @@ class TestOneStream:
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         caller = Caller(exchange)
         (call,) = wire.take()
+        outgoing = exchange._outgoing = Mock(wraps=exchange._outgoing)
         sender = threading.Thread(target=lambda: next(wire._messages, None))
         sender.start()
-        sender.join(0.2)
+        eventually(lambda: outgoing.get.call_count > 2, description="two idle periods")
         assert sender.is_alive()
         assert not exchange.ended
         wire.reply(call.id)
