@@ -65,12 +65,14 @@ class Replies:
         self._encoded.clear()
         self._hold(-self.size_bytes)
 
-    def next_message(self, members_checksum: int) -> tuple[bytes, int]:
-        """The next message and its number of replies: at least one, and as many as fit."""
+    def next_message(self, start: bytes) -> tuple[bytes, int]:
+        """The next message and its number of replies: at least one, and as many as fit.
+
+        `start` is an encoded ExchangeResponse with the message's other fields.
+        """
         response = state_pb2.ExchangeResponse()
-        response.members_checksum = members_checksum
         count = self._fill_committed(response) if self._committed else 0
-        message = response.SerializeToString()
+        message = start + response.SerializeToString()
         if not self._encoded:
             return message, count
         parts, size_bytes = [message], len(message)

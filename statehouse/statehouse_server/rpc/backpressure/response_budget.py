@@ -109,12 +109,16 @@ class ResponseBudget:
             self.hold(account, -len(message))
             del self._writes[deadline]
 
+    def has_capacity(self, account: Account) -> bool:
+        """Whether there is memory for one more response to this account's user."""
+        return self.unsent_bytes <= limits.UNSENT_BYTES_MAX and not self._is_full(account)
+
     async def wait_for_capacity(self) -> None:
         """Return when there is memory for one more response, up to 4 MiB.
 
         Raises RequestError like `wait_for_share`.
         """
-        while self.is_share_full() or self.unsent_bytes > limits.UNSENT_BYTES_MAX:
+        while not self.has_capacity(self.account()):
             await self.wait_for_share()
             await self.wait_for_node()
 
@@ -129,8 +133,11 @@ class ResponseBudget:
 
     def is_share_full(self) -> bool:
         """Whether the current call's user must read some responses before getting more."""
-        tenant = _reader.get()[1]
-        return bool(tenant) and self._accounts[tenant].unsent_bytes > limits.USER_UNSENT_BYTES_MAX
+        return self._is_full(self.account())
+
+    def _is_full(self, account: Account) -> bool:
+        is_over_share = account.unsent_bytes > limits.USER_UNSENT_BYTES_MAX
+        return is_over_share and account is not self._accounts[""]
 
     async def wait_for_share(self) -> None:
         """Return when the current call's user is within its share.

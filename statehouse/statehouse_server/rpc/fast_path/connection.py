@@ -21,6 +21,8 @@ _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
 _OPENING_BYTES_MAX: Final = 64 * 1024
 """What a client may send before it is authenticated: its TLS handshake and CALL."""
+_UNCOUNTED_BYTES_MAX: Final = 16 * 1024
+"""The most that `try_write` leaves in a connection's buffer, outside the response budget."""
 _LINGER_S: Final = 1.0
 """How long a client gets to read END. Closing first could cause a reset, which loses replies."""
 
@@ -62,6 +64,9 @@ class Connection(asyncio.Protocol):
         self._requests: deque[Any] = deque()
         self._readable: asyncio.Future[None] | None = None
         """What the handler waits for in `read`."""
+        self.on_request: Callable[[bytes], bytes | None] | None = None
+        """Gets a small message while the handler waits in `read`, which returns its result.
+        After None, the handler goes on waiting."""
         self._writable = asyncio.Event()
         self._writable.set()
         self._is_open = self._has_all_requests = self._has_ended = False
@@ -117,7 +122,19 @@ class Connection(asyncio.Protocol):
                 # The handler has no capacity, so further requests must wait at the client.
                 self._transport.pause_reading()
         elif self._requests:
-            self._readable.set_result(None)
+            self._offer_request()
+            if self._requests and not self._readable.done():
+                self._readable.set_result(None)
+
+    def _offer_request(self) -> None:
+        """Waking the handler costs more than a small call. Several messages need turns, though."""
+        if self.on_request is None or len(self._requests) > 1:
+            return
+        request = self._requests[0]
+        if request is not _EOF and len(request) <= frames.READ_BYTES:
+            rest = self.on_request(self._requests.pop())
+            if rest is not None:
+                self._requests.append(rest)
 
     def _decode(self, data: bytes) -> list[frames.Frame]:
         if not self._is_open and self.received_bytes > _OPENING_BYTES_MAX:
@@ -164,6 +181,16 @@ class Connection(asyncio.Protocol):
         self._timer = self._loop.call_later(_LINGER_S, self.close)
         if self._has_all_requests:
             self._transport.close()
+
+    def try_write(self, message: bytes) -> bool:
+        """Send a small message, unless the client has yet to read an earlier one. Never raises."""
+        if len(message) > _UNCOUNTED_BYTES_MAX or not self._writable.is_set():
+            return False
+        try:
+            self._send(frames.MESSAGE, message)
+        except OSError:
+            return False  # TLS has failed, which `write` reports to the stream's own task.
+        return True
 
     # -- grpc.aio.ServicerContext
 
