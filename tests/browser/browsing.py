@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.helpers.console import leader_url, running_console
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or "chromium"
@@ -34,10 +34,7 @@ def console(cluster):
         yield address
 
 
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster
 
 
 @pytest.fixture

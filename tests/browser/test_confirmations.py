@@ -5,6 +5,7 @@ from playwright.sync_api import expect
 from statehouse.integrations.chat import Chat
 
 from tests.browser.layout import check_page
+from tests.fixtures import clients
 
 pytestmark = pytest.mark.slow
 
@@ -13,9 +14,7 @@ REFUSAL = "differ from what was previewed, so nothing was written"
 TENANTS = ("acme", "globex")
 
 
-@pytest.fixture
-def bot(client, agent_id):
-    return client.with_options(namespace=agent_id)
+bot = clients.in_namespace_of_agent_id
 
 
 @pytest.fixture(params=[True, False], ids=["scripts", "no scripts"])

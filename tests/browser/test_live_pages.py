@@ -7,6 +7,7 @@ from statehouse.integrations.chat import Chat
 
 from statehouse import Statehouse
 from tests.browser.layout import check_page
+from tests.fixtures import clients
 from tests.helpers.console import running_console
 from tests.helpers.conversations import load_recording
 from tests.helpers.waiting import eventually
@@ -22,10 +23,7 @@ TEXT_JS = """() => {
 }"""
 
 
-@pytest.fixture
-def bot(client, agent_id):
-    """A client of a namespace that only this test writes to."""
-    return client.with_options(namespace=agent_id)
+bot = clients.in_namespace_of_agent_id
 
 
 def open_live(open_console, bot, path):

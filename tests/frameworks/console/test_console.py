@@ -11,29 +11,14 @@ from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.testing import Server
 
-from statehouse import Statehouse, conversations
-from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+from statehouse import conversations
+from tests.fixtures import clients, consoles
+from tests.helpers.console import get, link_in, submit, text_of
 from tests.helpers.embeddings import DIMS, bag_of_words
 
-
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def client(node):
-    with Statehouse(node.url) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
+client = clients.in_default_namespace
+browser = consoles.browser
 
 
 @pytest.fixture

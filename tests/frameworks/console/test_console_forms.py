@@ -9,8 +9,6 @@ import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from urllib.parse import urlencode
-from uuid import uuid4
 
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
@@ -20,9 +18,10 @@ from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.memories.period_revert import plan_period_revert
 
-from statehouse import Statehouse, ThreadDeletedError
+from statehouse import ThreadDeletedError
+from tests.fixtures import clients, consoles
 from tests.helpers.commits import assert_nothing_written
-from tests.helpers.console import Browser, link_in, running_console, submit
+from tests.helpers.console import link_in, submit
 from tests.helpers.forms import Page
 from tests.helpers.waiting import eventually
 
@@ -54,26 +53,9 @@ def test_every_post_route_and_action_has_a_row():
     assert set(ROWS) == {(path, action) for path in paths for action in ACTIONS.get(path, [""])}
 
 
-@pytest.fixture(scope="module")
-def browser(statehouse_server):
-    with running_console(statehouse_server.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
-
-
-@pytest.fixture
-def visit(browser, client):
-    def visit(path, **query):
-        if "?" not in path:
-            path += "?" + urlencode(query | {"ns": client.namespace}, doseq=True)
-        return Page(browser, browser.get(path))
-
-    return visit
+browser = consoles.browser
+client = clients.in_new_namespace
+visit = consoles.visit
 
 
 class Bot:

@@ -8,7 +8,6 @@ import threading
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from urllib.parse import urlencode
-from uuid import uuid4
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -36,9 +35,9 @@ from statehouse.conversations.model import Message
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.memories.store_layout import item_address
 from statehouse.models import Grant
-from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, Statehouse, conversations
+from statehouse import AsyncStatehouse, conversations
+from tests.fixtures import clients, consoles
 from tests.frameworks.console.console_thread_support import code_in, execute, ids_in
 from tests.frameworks.support import support_bot as bot
 from tests.helpers.console import Browser, get, link_in, running_console, text_of, unwrapped
@@ -48,42 +47,18 @@ COUNT = 32
 HOSTILE = "\"'><script>alert(1)</script>\\'); import os #\u202e"
 
 
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
+browser = consoles.browser
 
 
 @pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture(scope="module")
-def generated(node):
+def generated(statehouse_server):
     """The support bot's threads, in the default namespace. Tests do not change them."""
-    return bot.generate(node.url, COUNT)
+    return bot.generate(statehouse_server.url, COUNT)
 
 
-@pytest.fixture
-def client(node):
-    with Statehouse(node.url, f"test-{uuid4()}") as client:
-        yield client
-
-
-@pytest.fixture
-async def async_client(node, client):
-    async with AsyncStatehouse(node.url, client.namespace) as async_client:
-        yield async_client
-
-
-@pytest.fixture
-def page(browser, client):
-    """Returns a page of the test's own namespace."""
-    return lambda path, **query: get(
-        browser, f"{path}?{urlencode(query | {'ns': client.namespace})}"
-    )
+client = clients.in_new_namespace
+async_client = clients.async_beside_client
+page = consoles.page
 
 
 def find(browser, query):
@@ -157,12 +132,14 @@ def test_filters_apply_before_pagination(browser, generated):
         assert browser.get(f"/threads?{query}").status == 400
 
 
-def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(node, browser, generated):
+def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(
+    statehouse_server, browser, generated
+):
     results = find(browser, "5521")
     assert ids_in(results) == generated.wrong[1:]
     assert f"Found in 1 of {COUNT} threads." in results
     assert "I will send it to" in text_of(get(browser, link_in(results, "<mark>5521</mark>")))
-    with node.client() as client:
+    with statehouse_server.client() as client:
         commit_ts = next(iter(client.replay(generated.wrong[0]))).commit_ts
     offer = link_in(find(browser, str(commit_ts)), f"Open commit {commit_ts}")
     assert browser.get(offer).headers["location"].endswith(f"&at={commit_ts}")
@@ -226,14 +203,14 @@ def test_the_nodes_search_rules_out_only_threads_without_a_hit(client):
     assert search(client, "zebra") == (set(), {"encrypted"}, {"encrypted"})
 
 
-def test_search_covers_the_current_memories(node, client, page, capsys):
+def test_search_covers_the_current_memories(statehouse_server, client, page, capsys):
     store = StatehouseStore(client)
     for key, email in (("ada", "Ada@example.com"), ("bob", "ada@example.com"), ("bob", "none")):
         store.put(("profiles",), key, {"email": email})
     results = page("/threads", q="ada@example.com")
     assert "profiles/ada email: Ada@example.com" in text_of(results)
     assert "Also found in 1 memory." in results
-    where = ["--url", node.url, "--namespace", client.namespace]
+    where = ["--url", statehouse_server.url, "--namespace", client.namespace]
     assert run([*where, "threads", "--search", "ada@example.com", "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["memory"] == "profiles/ada"
 
@@ -288,7 +265,9 @@ async def respond(url, query, is_last, path="/threads"):
         "/key?{memory}",
     ],
 )
-async def test_no_page_decodes_a_message_on_the_event_loop(node, client, monkeypatch, address):
+async def test_no_page_decodes_a_message_on_the_event_loop(
+    statehouse_server, client, monkeypatch, address
+):
     store = StatehouseStore(client)
     agent_id, key = item_address(("notes",), "parcel")
 
@@ -307,7 +286,7 @@ async def test_no_page_decodes_a_message_on_the_event_loop(node, client, monkeyp
 
     monkeypatch.setattr(Message, "__init__", record_thread)
     path, _, query = address.format(memory=urlencode({"id": agent_id, "key": key})).partition("?")
-    await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
+    await respond(statehouse_server.url, f"{query}&ns={client.namespace}", lambda _: False, path)
     assert decoding_threads
     assert threading.current_thread() not in decoding_threads
 
@@ -316,7 +295,7 @@ async def test_no_page_decodes_a_message_on_the_event_loop(node, client, monkeyp
     ("path", "query"), [("/threads", "q=parcel"), ("/search", "id=t&q=parcel")]
 )
 async def test_a_search_does_not_match_texts_on_the_event_loop(
-    node, client, monkeypatch, path, query
+    statehouse_server, client, monkeypatch, path, query
 ):
     await asyncio.to_thread(say, graph_of(client, answer), "t", "Where is my parcel?")
     matching_threads, excerpt = set(), TextQuery.excerpt
@@ -326,14 +305,16 @@ async def test_a_search_does_not_match_texts_on_the_event_loop(
         return excerpt(text_query, text, **options)
 
     monkeypatch.setattr(TextQuery, "excerpt", record_thread)
-    page = await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
+    page = await respond(
+        statehouse_server.url, f"{query}&ns={client.namespace}", lambda _: False, path
+    )
     assert "<mark>parcel</mark>" in page
     assert matching_threads
     assert threading.current_thread() not in matching_threads
 
 
 async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_left(
-    node, generated, monkeypatch
+    statehouse_server, generated, monkeypatch
 ):
     searched, decode = [], NamespaceView.decode
 
@@ -345,27 +326,34 @@ async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_lef
         return await decode(view, function, *arguments)
 
     monkeypatch.setattr(NamespaceView, "decode", search_only_the_first)
-    assert len(ids_in(await respond(node.url, "q=order", lambda part: "<mark>" in part))) == 1
+    assert (
+        len(ids_in(await respond(statehouse_server.url, "q=order", lambda part: "<mark>" in part)))
+        == 1
+    )
     await asyncio.wait(searched)
     assert all(task.cancelled() for task in searched[1:])
     assert len(searched) < COUNT
 
 
 @pytest.mark.slow
-async def test_a_full_page_of_results_continues_where_it_stopped(node, generated, monkeypatch):
+async def test_a_full_page_of_results_continues_where_it_stopped(
+    statehouse_server, generated, monkeypatch
+):
     monkeypatch.setattr(text_search, "THREADS_SHOWN", 20)
-    first = await respond(node.url, "q=order", lambda _: False)
+    first = await respond(statehouse_server.url, "q=order", lambda _: False)
     query = link_in(first, "Search older").partition("?")[2]
-    second = await respond(node.url, query, lambda _: False)
+    second = await respond(statehouse_server.url, query, lambda _: False)
     assert sorted(ids_in(first) + ids_in(second)) == sorted(generated.all)
 
 
-async def test_a_long_list_is_counted_in_full_only_on_request(node, generated, monkeypatch):
+async def test_a_long_list_is_counted_in_full_only_on_request(
+    statehouse_server, generated, monkeypatch
+):
     monkeypatch.setattr(totals, "COUNTED_MAX", 30)
-    first = await respond(node.url, "tag=support", lambda _: False)
+    first = await respond(statehouse_server.url, "tag=support", lambda _: False)
     assert "More than 30 threads" in first
     query = link_in(first, "Count all").partition("?")[2]
-    assert f"> {COUNT} threads <" in await respond(node.url, query, lambda _: False)
+    assert f"> {COUNT} threads <" in await respond(statehouse_server.url, query, lambda _: False)
 
 
 async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, async_client):
@@ -384,9 +372,9 @@ async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, asyn
 
 
 @pytest.mark.slow
-def test_the_cli_lists_searches_and_shows_the_inbox(node, generated, capsys):
+def test_the_cli_lists_searches_and_shows_the_inbox(statehouse_server, generated, capsys):
     def ctl(*arguments):
-        assert run(["--url", node.url, *arguments]) == 0
+        assert run(["--url", statehouse_server.url, *arguments]) == 0
         return capsys.readouterr()
 
     first = ctl("threads", f"user_id={bot.CUSTOMER}", "--limit", "3")

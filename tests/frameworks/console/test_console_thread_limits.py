@@ -2,8 +2,6 @@
 
 import html
 import re
-from urllib.parse import urlencode
-from uuid import uuid4
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -12,35 +10,14 @@ from langgraph.types import Send, interrupt
 from statehouse.console import formatting, memory
 from statehouse.console.pages import text_search
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.testing import Server
 
-from statehouse import Statehouse, conversations
-from tests.helpers.console import Browser, get, running_console, text_of
+from statehouse import conversations
+from tests.fixtures import clients, consoles
+from tests.helpers.console import get, text_of
 
-
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(node):
-    with Statehouse(node.url, f"test-{uuid4()}") as client:
-        yield client
-
-
-@pytest.fixture
-def page(browser, client):
-    return lambda path, **query: get(
-        browser, f"{path}?{urlencode(query | {'ns': client.namespace})}"
-    )
+browser = consoles.browser
+client = clients.in_new_namespace
+page = consoles.page
 
 
 @pytest.fixture

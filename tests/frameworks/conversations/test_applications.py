@@ -22,9 +22,10 @@ from openai.types.chat import ChatCompletionMessageFunctionToolCall, ChatComplet
 from statehouse.cli.main import run
 
 from statehouse import Statehouse, conversations, provenance
+from tests.fixtures import consoles
 from tests.frameworks.conversations import applications
 from tests.frameworks.support.databases import create_database
-from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.console import get, link_in, text_of
 from tests.helpers.traces import confirmed_trace
 
 OPENAI_MESSAGE = pydantic.TypeAdapter(ChatCompletionMessageParam)
@@ -64,10 +65,7 @@ class Application:
         return get(self.browser, f"{path}?{urlencode(query | {'ns': self.namespace})}")
 
 
-@pytest.fixture(scope="module")
-def browser(statehouse_server):
-    with running_console(statehouse_server.url) as address:
-        yield Browser(address)
+browser = consoles.browser
 
 
 # The tests of these take at least twice as long as those of a typical application.

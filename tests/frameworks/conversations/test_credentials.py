@@ -25,8 +25,8 @@ from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, Statehouse
-from tests.helpers.console import Browser, running_console
+from statehouse import AsyncStatehouse
+from tests.fixtures import clients, consoles
 from tests.helpers.selection import slow
 
 SECRET = "hunter2" * 3
@@ -39,16 +39,8 @@ METADATA = {"api_key": SECRET, "user_id": "ada", "max_tokens": 4321}
 NESTED = {"tools": [{"headers": {"Authorization": SECRET}}]}
 
 
-@pytest.fixture(scope="module")
-def browser(statehouse_server):
-    with running_console(statehouse_server.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(statehouse_server):
-    with Statehouse(statehouse_server.url, f"test-{uuid4()}") as client:
-        yield client
+browser = consoles.browser
+client = clients.in_new_namespace
 
 
 def run_graph(client, **metadata):

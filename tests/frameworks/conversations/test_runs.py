@@ -1,6 +1,5 @@
 """`find_runs` gives each run of a session its own metadata, tokens and failures."""
 
-import pytest
 from google.adk.events import Event
 from google.genai import types
 from pydantic_ai import Agent, ModelRetry
@@ -13,13 +12,9 @@ from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse
+from tests.fixtures import clients
 
-
-@pytest.fixture
-async def client(statehouse):
-    async with AsyncStatehouse() as client:
-        yield client
+client = clients.async_beside_statehouse
 
 
 async def test_pydantic_ai(client):

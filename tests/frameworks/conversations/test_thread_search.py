@@ -3,7 +3,6 @@
 import asyncio
 import time
 from datetime import UTC, datetime, timedelta
-from uuid import uuid4
 
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
@@ -17,6 +16,7 @@ from statehouse.models.events import AttributesChange
 from statehouse_server.node import clock_jumps, retention
 
 from statehouse import AsyncStatehouse, Statehouse
+from tests.fixtures import clients
 from tests.frameworks.conversations.thread_search_support import (
     answer,
     config_of,
@@ -31,16 +31,8 @@ from tests.helpers.embedded import SharedDirectory
 from tests.helpers.served_node import serving
 from tests.helpers.shell import Shell
 
-
-@pytest.fixture
-def namespace():
-    return f"test-{uuid4()}"
-
-
-@pytest.fixture
-def client(url, namespace):
-    with Statehouse(url, namespace) as client:
-        yield client
+namespace = clients.namespace
+client = clients.in_namespace
 
 
 def ask(state):

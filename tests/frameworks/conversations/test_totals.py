@@ -18,7 +18,7 @@ from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse
+from tests.fixtures import clients
 from tests.helpers.console import Browser, get, running_console, text_of
 from tests.helpers.outlines import check_outline
 
@@ -27,10 +27,7 @@ THREAD = {"configurable": {"thread_id": "t"}}
 SESSION = {"project_key": "p", "session_id": "t"}
 
 
-@pytest.fixture
-async def client(statehouse):
-    async with AsyncStatehouse() as client:
-        yield client
+client = clients.async_beside_statehouse
 
 
 def tokens_of(outline):

@@ -1,7 +1,6 @@
 """Each integration still finds its memories after one was edited with `statehousectl put`."""
 
 import json
-from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +12,8 @@ from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.memories.store_layout import item_address
 
-from statehouse import AsyncStatehouse, Embedder, Statehouse
+from statehouse import Embedder
+from tests.fixtures import clients
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 EDITS = {
@@ -24,16 +24,8 @@ EDITS = {
 }
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
-
-
-@pytest.fixture
-async def async_client(url, client):
-    async with AsyncStatehouse(url, client.namespace) as async_client:
-        yield async_client
+client = clients.in_new_namespace
+async_client = clients.async_beside_client
 
 
 @pytest.fixture

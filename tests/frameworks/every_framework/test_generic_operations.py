@@ -24,7 +24,7 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse
+from tests.fixtures import clients
 from tests.helpers.selection import slow
 
 LARGE = "large" * 220_000
@@ -215,10 +215,7 @@ COLLECTIONS = [AnthropicFiles, McpMemory, McpGraph]
 ALL = [*CONVERSATIONS, *COLLECTIONS]
 
 
-@pytest.fixture
-async def client(statehouse):
-    async with AsyncStatehouse() as client:
-        yield client
+client = clients.async_beside_statehouse
 
 
 async def add_texts(driver, *texts):

@@ -20,17 +20,15 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, conversations
+from statehouse import conversations
+from tests.fixtures import clients
 from tests.frameworks.support import conversation_data as data
 from tests.frameworks.support import session_data
 
 FORK_NAME = "second try"
 
 
-@pytest.fixture
-async def client(statehouse, url):
-    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
-        yield client
+client = clients.async_beside_statehouse
 
 
 def fork(statehouse, agent_id, step):

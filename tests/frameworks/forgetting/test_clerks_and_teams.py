@@ -14,7 +14,8 @@ from statehouse.forgetting import (
 )
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 
 SEVEN = {"user_id": "7"}
 ACME, GLOBEX = (SEVEN | {"org_id": org} for org in ("acme", "globex"))
@@ -25,10 +26,7 @@ class State(MessagesState):
     customer_id: str
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def clerk_of(org):

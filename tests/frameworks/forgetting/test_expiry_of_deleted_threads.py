@@ -8,13 +8,10 @@ from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.forgetting import _expiry
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.testing import LocalCluster
 
+from tests.fixtures import nodes
 
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(nodes=1) as cluster:
-        yield cluster
+cluster = nodes.cluster_of_one
 
 
 @pytest.fixture

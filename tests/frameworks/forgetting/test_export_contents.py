@@ -14,7 +14,8 @@ from statehouse.forgetting import export_customer
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import AsyncStatehouse, Statehouse
+from statehouse import AsyncStatehouse
+from tests.fixtures import clients
 
 ADA = {"user_id": "ada"}
 
@@ -38,10 +39,7 @@ class Markers:
         return base64.b64encode(self.bytes(field, size)).decode()
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

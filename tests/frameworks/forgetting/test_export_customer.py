@@ -18,21 +18,14 @@ from statehouse.integrations.chat import Chat
 from statehouse.integrations.chat.decoder import ChatDecoder
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse, UnavailableError
+from statehouse import AsyncStatehouse, InvalidRequestError, UnavailableError
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import history_of, write_in_run
 
 ADA = {"metadata": {"user_id": "u217"}}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
-
-
-@pytest.fixture
-def file(tmp_path):
-    return tmp_path / "copy.jsonl"
+client = clients.in_new_namespace
 
 
 def say(client, thread, text, **metadata):

@@ -49,6 +49,7 @@ from statehouse import (
     StatehouseError,
     TransactionAbortedError,
 )
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.markers import contains_marker, random_letters
@@ -60,20 +61,7 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 BOTH = ("user_id=u1", "--memories", "memories/u1")
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
-
-
-@pytest.fixture
-def ctl(url, client, capsys):
-    def output(*arguments, code=0):
-        assert run(["--url", url, "--namespace", client.namespace, "forget", *arguments]) == code
-        captured = capsys.readouterr()
-        return json.loads(captured.out) if "json" in arguments else "".join(captured)
-
-    return output
+client = clients.in_new_namespace
 
 
 def chat(client, thread, user, text="hello", elsewhere=None, is_named=True, **options):

@@ -2,7 +2,6 @@
 
 import sys
 from datetime import UTC, datetime
-from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
@@ -16,16 +15,13 @@ from statehouse.integrations._base.memory_files import MEMORY_FILES
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import recipe
 
 ACME_7 = {"metadata": {"tenant": "acme", "user_id": "7"}, "reason": "request"}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def say(client, thread, tags=(), **metadata):

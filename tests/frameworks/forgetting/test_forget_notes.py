@@ -1,7 +1,5 @@
 """What `forget` does with the `reason`, `actor` and `extra` of commits, and says about them."""
 
-from uuid import uuid4
-
 import pytest
 from statehouse.cli.main import run
 from statehouse.conversations import find_threads
@@ -11,6 +9,7 @@ from statehouse.models import Grant
 
 from statehouse import Statehouse
 from tests.compat import frozen
+from tests.fixtures import clients
 from tests.frameworks.releases import frozen_support
 from tests.frameworks.support.forget_support import EMAIL, history_of
 from tests.helpers.secure_cluster import SecureCluster
@@ -18,10 +17,7 @@ from tests.helpers.secure_cluster import SecureCluster
 ADA = {"metadata": {"user_id": "ada"}, "reason": "request", "check": [EMAIL]}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def say(client, user, reason, *, also=None):

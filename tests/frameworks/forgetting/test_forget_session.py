@@ -1,15 +1,12 @@
 """Forgetting a customer's ADK sessions and Pydantic AI conversations."""
 
 import asyncio
-import json
-from uuid import uuid4
 
 import pytest
 from google.adk.events import Event, EventActions
 from google.genai.types import Content, Part
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
-from statehouse.cli.main import run
 from statehouse.forgetting import ExportIncompleteError, export_customer
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 from statehouse.integrations.openai_agents import StatehouseSession
@@ -17,25 +14,11 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import (
     AsyncStatehouse,
-    Statehouse,
 )
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import EMAIL, JSON, history_of, names, recipe
 
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
-
-
-@pytest.fixture
-def ctl(url, client, capsys):
-    def output(*arguments, code=0):
-        assert run(["--url", url, "--namespace", client.namespace, "forget", *arguments]) == code
-        captured = capsys.readouterr()
-        return json.loads(captured.out) if "json" in arguments else "".join(captured)
-
-    return output
+client = clients.in_new_namespace
 
 
 def test_adks_state_and_memory_of_the_user_are_proposed(url, ctl, client):

@@ -1,7 +1,5 @@
 """A thread whose first checkpoint failed has its tasks' writes, and may have nothing else."""
 
-from uuid import uuid4
-
 import pytest
 from statehouse.forgetting import (
     ExportIncompleteError,
@@ -11,16 +9,13 @@ from statehouse.forgetting import (
 )
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import EMAIL, history_of, write_in_run
 
 ADA = {"metadata": {"user_id": "ada"}, "reason": "request"}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def store_only_input(client, thread):

@@ -2,7 +2,6 @@
 
 import json
 import pickle
-from uuid import uuid4
 
 import pytest
 from statehouse.cli.main import run
@@ -12,6 +11,7 @@ from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.testing import LocalCluster
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import (
     CONFIRMED,
     EMAIL,
@@ -23,12 +23,7 @@ from tests.frameworks.support.forget_support import (
 U1 = {"metadata": {"user_id": "u1"}, "memories": [("memories", "u1")], "reason": "request"}
 
 
-@pytest.fixture
-def client(url, monkeypatch):
-    monkeypatch.setenv("STATEHOUSE_URL", url)
-    monkeypatch.setenv("STATEHOUSE_NAMESPACE", uuid4().hex)
-    with Statehouse() as client:
-        yield client
+client = clients.from_environment
 
 
 def say(client, thread, text, **metadata):

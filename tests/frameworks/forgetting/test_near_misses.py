@@ -1,7 +1,6 @@
 """`forget` fails beside a value that only stray characters keep from matching."""
 
 from urllib.parse import urlencode
-from uuid import uuid4
 
 import pytest
 from statehouse.cli.main import run
@@ -9,17 +8,15 @@ from statehouse.forgetting import forget, forget_many
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import InvalidRequestError, NotFoundError, Statehouse
+from statehouse import InvalidRequestError, NotFoundError
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import CONFIRMED, EMAIL, history_of
 from tests.helpers.console import Browser, running_console, text_of
 
 SLIPS = ["{}\r", " {} ", "\ufeff{}", "{}\n", "{}\u00a0", "{}\u200b", "{}\ufe0f", "{}.0", "{}.0\r\n"]
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def say(client, thread, tags=(), **metadata):

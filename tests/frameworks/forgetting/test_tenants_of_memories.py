@@ -15,7 +15,8 @@ from statehouse.forgetting import (
 )
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 from tests.frameworks.support.forget_support import write_in_run
 from tests.helpers.gateway import running_gateway
 
@@ -24,10 +25,7 @@ SEVEN = {"user_id": "7"}
 ACME, GLOBEX = (SEVEN | {"tenant": tenant} for tenant in ("acme", "globex"))
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ import re
 from collections import defaultdict
 from contextlib import suppress
 from typing import NamedTuple
-from urllib.parse import urlencode
 from uuid import UUID, uuid4
 
 import pytest
@@ -26,7 +25,8 @@ from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients, consoles
 from tests.frameworks.support.forget_support import (
     CONFIRMED,
     EMAIL,
@@ -34,8 +34,7 @@ from tests.frameworks.support.forget_support import (
     names,
     write_in_run,
 )
-from tests.helpers.console import Browser, link_in, running_console
-from tests.helpers.forms import Page
+from tests.helpers.console import link_in
 from tests.helpers.seeds import seeds_of
 
 A_UUID = str(UUID(int=7 << 100))
@@ -44,31 +43,9 @@ A_PADDED_ID = "user_" + "7".zfill(27)
 DOORS = ("sdk", "command", "console")
 
 
-@pytest.fixture(scope="module")
-def browser(statehouse_server):
-    with running_console(statehouse_server.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
-
-
-@pytest.fixture
-def file(tmp_path):
-    return tmp_path / "copy.jsonl"
-
-
-@pytest.fixture
-def visit(browser, client):
-    def visit(path, **query):
-        if "?" not in path:
-            path += "?" + urlencode(query | {"ns": client.namespace}, doseq=True)
-        return Page(browser, browser.get(path))
-
-    return visit
+browser = consoles.browser
+client = clients.in_new_namespace
+visit = consoles.visit
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from statehouse.models import Grant
 from statehouse.testing import processes
 
 from statehouse import Statehouse
+from tests.fixtures import clients, gateways
 from tests.frameworks.gateway.gateway_writes import (
     BATCH,
     CHAT,
@@ -38,21 +39,9 @@ from tests.helpers.waiting import eventually
 every_write = pytest.mark.parametrize("write", WRITES, ids=str)
 
 
-@pytest.fixture(scope="module")
-def shared_gateway(statehouse_server):
-    with running_gateway(statehouse_server.url) as gateway:
-        yield gateway
-
-
-@pytest.fixture
-def gateway(shared_gateway):
-    return shared_gateway._replace(namespace=uuid4().hex)
-
-
-@pytest.fixture
-def db(url, gateway):
-    with Statehouse(url, namespace=gateway.namespace) as client:
-        yield client
+shared_gateway = gateways.of_statehouse_server
+gateway = gateways.in_new_namespace
+db = clients.beside_gateway
 
 
 @pytest.fixture(params=["", "statehouse-retry:0:"], ids=["own", "retry"])

@@ -3,17 +3,15 @@
 import pytest
 
 from statehouse import Statehouse
+from tests.fixtures import gateways
 from tests.frameworks.gateway.gateway_requests import BATCH, EXAMPLES, ITEM, SECRET, populate, store
 from tests.helpers.commits import assert_nothing_written
-from tests.helpers.gateway import acquire_lease, lease_header, running_gateway
+from tests.helpers.gateway import acquire_lease, lease_header
 
 WRITES = [example for example in EXAMPLES if example.writes]
 
 
-@pytest.fixture(scope="module")
-def shared_gateway(statehouse_server):
-    with running_gateway(statehouse_server.url) as gateway:
-        yield gateway
+shared_gateway = gateways.of_statehouse_server
 
 
 @pytest.fixture

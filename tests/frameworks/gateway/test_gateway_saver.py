@@ -24,11 +24,10 @@ from statehouse import (
     AsyncStatehouse,
     ConflictError,
     InvalidRequestError,
-    Statehouse,
     conversations,
 )
+from tests.fixtures import clients, gateways
 from tests.helpers.commits import assert_nothing_written
-from tests.helpers.gateway import running_gateway
 
 GET, LIST, PUT, PUT_WRITES = (
     f"langgraph/checkpoints/{name}" for name in ("get", "list", "put", "put_writes")
@@ -36,21 +35,9 @@ GET, LIST, PUT, PUT_WRITES = (
 THREAD = {"configurable": {"thread_id": "t"}}
 
 
-@pytest.fixture(scope="module")
-def shared_gateway(statehouse_server):
-    with running_gateway(statehouse_server.url) as gateway:
-        yield gateway
-
-
-@pytest.fixture
-def gateway(shared_gateway):
-    return shared_gateway._replace(namespace=uuid4().hex)
-
-
-@pytest.fixture
-def db(url, gateway):
-    with Statehouse(url, namespace=gateway.namespace) as client:
-        yield client
+shared_gateway = gateways.of_statehouse_server
+gateway = gateways.in_new_namespace
+db = clients.beside_gateway
 
 
 def message(text, class_name="HumanMessage"):

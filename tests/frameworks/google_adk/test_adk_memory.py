@@ -17,6 +17,7 @@ from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 
 from statehouse import Embedder, Statehouse, conversations
+from tests.fixtures import clients
 from tests.helpers.embeddings import (
     DIMS,
     EMBEDDER,
@@ -33,10 +34,7 @@ USER = {"app_name": "app", "user_id": "ada"}
 TEXTS = {"pet": "has a dog", "allergy": "allergic to peanuts", "home": "lives in Lisbon"}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=str(uuid4())) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def event(name, text, **fields):

@@ -20,15 +20,12 @@ from cryptography.fernet import InvalidToken
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage
 from statehouse.integrations.openai_agents import StatehouseSession
 
-from statehouse import AsyncStatehouse
+from tests.fixtures import clients
 
 WRAPPERS = ["encrypted", "compacting", "encrypted compacting"]
 
 
-@pytest.fixture
-async def client(statehouse):
-    async with AsyncStatehouse() as client:
-        yield client
+client = clients.async_beside_statehouse
 
 
 @function_tool

@@ -9,32 +9,17 @@ from langgraph.store.base import PutOp
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.memories.store_layout import item_address
-from statehouse.testing import Server
 
-from statehouse import Statehouse
+from tests.fixtures import clients, consoles
 from tests.frameworks.support import support_bot as bot
-from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
+from tests.helpers.console import fields_in, get, link_in, submit, text_of
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"]}
 
 
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def client(node):
-    with Statehouse(node.url) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
+client = clients.in_default_namespace
+browser = consoles.browser
 
 
 @pytest.fixture
@@ -43,16 +28,18 @@ def store(client):
 
 
 @pytest.fixture
-def ctl(node, capsys):
+def ctl(statehouse_server, capsys):
     def output(*arguments, code=0):
-        assert run(["--url", node.url, *arguments]) == code
+        assert run(["--url", statehouse_server.url, *arguments]) == code
         return "".join(capsys.readouterr())
 
     return output
 
 
-def test_restoring_from_the_wrong_answer_fixes_the_bot_and_lists_its_victims(node, browser):
-    threads = bot.generate(node.url, 20)
+def test_restoring_from_the_wrong_answer_fixes_the_bot_and_lists_its_victims(
+    statehouse_server, browser
+):
+    threads = bot.generate(statehouse_server.url, 20)
     form = link_in(get(browser, f"/agent?id={threads.wrong[1]}"), "Restore the previous version")
     preview = get(browser, form)
     assert f"{bot.GIFT_ADDRESS} → Home address: {bot.HOME_ADDRESS}" in text_of(preview).replace(
@@ -65,7 +52,7 @@ def test_restoring_from_the_wrong_answer_fixes_the_bot_and_lists_its_victims(nod
         threads.gift,
         *threads.wrong,
     ]
-    assert bot.HOME_ADDRESS in bot.ask(node.url)
+    assert bot.HOME_ADDRESS in bot.ask(statehouse_server.url)
     assert "has changed since you opened" in submit(browser, form, **fields_in(preview)).text
 
 

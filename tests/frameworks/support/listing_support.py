@@ -1,5 +1,6 @@
 """Helpers for the tests of the cost of listings."""
 
+import pytest
 from statehouse._client.calls import reads, skims
 from statehouse._client.session.session import Session
 from statehouse._client.wire import decode
@@ -62,3 +63,8 @@ def record_reads(monkeypatch):
 
     monkeypatch.setattr(Session, "collect", recording)
     return sizes
+
+
+@pytest.fixture
+def records_read(monkeypatch):
+    return count_reads(monkeypatch)

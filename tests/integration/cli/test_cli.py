@@ -13,11 +13,6 @@ from tests.helpers.shell import CTL, Shell
 from tests.helpers.waiting import eventually
 
 
-@pytest.fixture
-def ctl(cluster):
-    return Shell(cluster)
-
-
 def test_health_and_version(ctl):
     assert "healthy" in ctl.process("health")
     assert ctl.process("version").startswith("Version: ")

@@ -18,11 +18,6 @@ from tests.helpers.waiting import eventually
 
 
 @pytest.fixture
-def ctl(cluster):
-    return Shell(cluster)
-
-
-@pytest.fixture
 def client(cluster):
     with Statehouse(url=cluster.endpoints) as connection:
         yield connection

@@ -6,7 +6,8 @@ from functools import partial
 import pytest
 from statehouse.errors import EffectUnknownError
 
-from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
+from statehouse import AsyncStatehouse, InvalidRequestError
+from tests.fixtures import clients
 
 
 async def coroutine(*_arguments):
@@ -26,10 +27,7 @@ class AsyncCallable:
         raise AssertionError("it must not run")
 
 
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from datetime import timedelta
 from uuid import uuid4
 
 import pytest
-from statehouse.testing import Server
 
 import statehouse
 from statehouse import errors, models
+from tests.fixtures import nodes
 
 EXPORTS = {
     name: getattr(module, name)
@@ -34,10 +34,7 @@ def examples(class_names):
     return [pytest.param(code, id=name) for name, code in sorted(results)]
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as server:
-        yield server
+server = nodes.server
 
 
 @pytest.fixture

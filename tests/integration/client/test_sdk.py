@@ -23,14 +23,10 @@ from statehouse import (
     UnavailableError,
 )
 from tests.conftest import StartCluster
-from tests.helpers.blocking_adapter import BlockingAdapter
+from tests.fixtures import clients
 from tests.helpers.waiting import eventually
 
-
-@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
-def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_in_both_kinds
 
 
 def put(client: Statehouse, agent_id: str, key: str, value: object = 1) -> int:

@@ -6,14 +6,12 @@ from statehouse.errors import MixedClustersError
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.fixtures import directories, nodes
 
 pytestmark = pytest.mark.extended
 
 
-@pytest.fixture(scope="module")
-def production():
-    with LocalCluster(nodes=1) as cluster:
-        yield cluster
+production = nodes.cluster_of_one
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +29,7 @@ def leftover():
         yield cluster
 
 
-@pytest.fixture(autouse=True)
-def _in_empty_directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+_in_empty_directory = directories.work_in_tmp_path
 
 
 @pytest.mark.parametrize(

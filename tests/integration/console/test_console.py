@@ -9,20 +9,11 @@ from urllib.parse import quote, urlencode
 import pytest
 from statehouse.models import Ownership
 
-from statehouse import Statehouse
-from tests.helpers.console import Browser, fields_in, leader_url, running_console, text_of
+from tests.fixtures import clients, consoles
+from tests.helpers.console import fields_in, text_of
 
-
-@pytest.fixture(scope="module")
-def browser(cluster):
-    with running_console(leader_url(cluster)) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+browser = consoles.browser_of_cluster
+client = clients.of_cluster
 
 
 @pytest.fixture

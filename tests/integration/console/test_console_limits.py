@@ -5,20 +5,11 @@ import re
 
 import pytest
 
-from statehouse import Statehouse
-from tests.helpers.console import Browser, get, leader_url, link_in, running_console, text_of
+from tests.fixtures import clients, consoles
+from tests.helpers.console import get, link_in, text_of
 
-
-@pytest.fixture(scope="module")
-def browser(cluster):
-    with running_console(leader_url(cluster)) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+browser = consoles.browser_of_cluster
+client = clients.of_cluster
 
 
 def follow(browser, page, label):

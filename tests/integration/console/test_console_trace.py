@@ -10,9 +10,9 @@ from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
 from statehouse.provenance.model import NOES_TO_STOP
-from statehouse.testing import Server
 
 from statehouse import Statehouse, forgetting, provenance
+from tests.fixtures import consoles, nodes
 from tests.helpers.commits import assert_nothing_written
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.waiting import eventually
@@ -21,21 +21,13 @@ FAQ = ("faq",), "return-window"
 HOSTILE = "<script>alert(1)</script>"
 
 
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
+statehouse_server = nodes.server
+browser = consoles.browser
 
 
 @pytest.fixture
-def client(node, request):
-    with Statehouse(node.url, request.node.name[:60]) as client:
+def client(statehouse_server, request):
+    with Statehouse(statehouse_server.url, request.node.name[:60]) as client:
         yield client
 
 
@@ -285,9 +277,9 @@ def test_an_uncertain_memory_is_replaced_only_on_request(browser, client, bot, t
     assert "A search found the text in no memory" in text_of(page)
 
 
-def test_a_read_only_console_traces_but_does_not_repair(node, client, bot):
+def test_a_read_only_console_traces_but_does_not_repair(statehouse_server, client, bot):
     bot.store.put(*FAQ, {"text": WRONG_TEXT})
-    with running_console(node.url, "--read-only") as address:
+    with running_console(statehouse_server.url, "--read-only") as address:
         browser = Browser(address)
         started = start(browser, client, WRONG_TEXT, id="store/faq", key=":return-window")
         page = finished(browser, started)
@@ -400,10 +392,12 @@ def test_a_rejected_guess_stays_and_an_edit_that_it_outdates_is_reported(browser
 
 
 @pytest.mark.parametrize("query", ['"90 days"', "refund 90 day"])
-def test_a_search_result_leads_to_its_trace_in_one_click(browser, node, agent_id, query):
+def test_a_search_result_leads_to_its_trace_in_one_click(
+    browser, statehouse_server, agent_id, query
+):
     builder = StateGraph(MessagesState).add_edge(START, "reply")
     builder.add_node("reply", lambda _: {"messages": [("ai", "A refund takes 90 days.")]})
-    with Statehouse(node.url, agent_id) as client:
+    with Statehouse(statehouse_server.url, agent_id) as client:
         for user in ("ada", "ben", "cy"):
             config = {"configurable": {"thread_id": user, "user_id": user}}
             builder.compile(StatehouseSaver(client)).invoke({"messages": ["When?"]}, config)
@@ -439,14 +433,14 @@ def test_the_noes_in_a_row_are_counted_until_one_can_stop(browser, client, bot):
     ("memory", "shows_guesses"), [("Refunds need three months.", False), ("Lives in Oslo.", True)]
 )
 def test_guesses_at_the_source_wait_for_a_likely_question(
-    browser, node, agent_id, memory, shows_guesses
+    browser, statehouse_server, agent_id, memory, shows_guesses
 ):
     def reply(_):
         store.get(("notes",), "note")
         return {"messages": [("ai", "A refund takes 90 days.")]}
 
     builder = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
-    with Statehouse(node.url, agent_id) as client:
+    with Statehouse(statehouse_server.url, agent_id) as client:
         store = StatehouseStore(client)
         store.put(("notes",), "note", {"text": memory})
         graph = builder.compile(StatehouseSaver(client), store=store)

@@ -40,11 +40,6 @@ from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
 
-@pytest.fixture
-def directory(tmp_path):
-    return tmp_path / "agent-data"
-
-
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
     """A directory whose node keeps running. Its path is too long for a socket, and has a comma."""

@@ -34,11 +34,6 @@ COUNT_UNTIL_EOF = """
     """
 
 
-@pytest.fixture
-def directory(tmp_path):
-    return tmp_path / "agent-data"
-
-
 def test_killed_node_is_replaced_and_commits_apply_once(directory, tmp_path):
     keys = {"threads": False, "asyncio": True}
     with ExitStack() as stack:

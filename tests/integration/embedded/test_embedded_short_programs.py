@@ -18,11 +18,6 @@ SECRET = "4111-c0ffee-decade-facade-1111"
 
 
 @pytest.fixture
-def directory(tmp_path):
-    return tmp_path / "agent-data"
-
-
-@pytest.fixture
 def shift_clock(tmp_path, monkeypatch):
     """Returns a function that sets the wall clock of later nodes ahead by some seconds."""
 

@@ -8,16 +8,12 @@ import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
 from statehouse.integrations.chat import Chat
-from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse, forgetting
+from tests.fixtures import nodes
 from tests.helpers.waiting import eventually
 
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(nodes=1) as cluster:
-        yield cluster
+cluster = nodes.cluster_of_one
 
 
 @pytest.fixture

@@ -6,22 +6,13 @@ import pytest
 from statehouse.cli.main import run
 from statehouse.errors import AgentNotFoundError
 from statehouse.models import replay_state, state_hash
-from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, NotFoundError, check_events
+from tests.fixtures import clients, nodes
 from tests.helpers.commits import assert_nothing_written
 
-
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def remaining_copies(erased):

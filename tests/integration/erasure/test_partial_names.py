@@ -6,14 +6,11 @@ from statehouse._client.calls import erasure
 from statehouse.cli.main import cli
 from statehouse.errors import MergeConflictError
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 from tests.helpers.commits import assert_nothing_written
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 def put_all(client, agent_id, keys):

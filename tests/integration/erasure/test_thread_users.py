@@ -5,24 +5,16 @@ from statehouse.conversations import find_threads
 from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.integrations.chat import Chat
 from statehouse.models.attributes import AttributeHistory
-from statehouse.testing import Server
 
 from statehouse import InvalidRequestError
+from tests.fixtures import clients, nodes
 
 MESSAGE = {"role": "user", "content": "call 555-0199"}
 LONG = "x" * 300
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def append(client, chat_id="t", **labels):

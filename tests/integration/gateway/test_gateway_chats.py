@@ -7,16 +7,14 @@ import pytest
 from statehouse.integrations.chat import Chat
 
 from statehouse import conversations
+from tests.fixtures import gateways
 from tests.helpers.chat_messages import FORMATS
-from tests.helpers.gateway import put, running_gateway
+from tests.helpers.gateway import put
 
 HI = {"role": "user", "content": "hi"}
 
 
-@pytest.fixture(scope="module")
-def server(statehouse_server):
-    with running_gateway(statehouse_server.url) as gateway:
-        yield gateway
+server = gateways.of_statehouse_server
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from statehouse.cli.main import run as statehousectl
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
 
+from tests.fixtures import gateways
 from tests.helpers import forking
 from tests.helpers.gateway import acquire_lease, lease_header, put, running_gateway
 from tests.helpers.serving import serving
@@ -13,10 +14,7 @@ LOST = (409, "LeaseLost", "no")
 WRITE = {"operations": [put("account", "balance", 101)]}
 
 
-@pytest.fixture(scope="module")
-def shared_gateway(tmp_path_factory):
-    with running_gateway(tmp_path_factory.mktemp("gateway") / "data") as gateway:
-        yield gateway
+shared_gateway = gateways.with_embedded_node
 
 
 @pytest.fixture

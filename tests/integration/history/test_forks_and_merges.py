@@ -1,7 +1,5 @@
 """Forks and merges on a real cluster, with both the blocking and the asyncio client."""
 
-from collections.abc import Iterator
-
 import pytest
 from statehouse._client.calls import reads
 from statehouse.errors import (
@@ -11,18 +9,13 @@ from statehouse.errors import (
     UnrelatedAgentsError,
 )
 from statehouse.models import ABSENT
-from statehouse.testing import LocalCluster
 from statehouse_proto.v2 import history_pb2
 
 from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.helpers.agents import put, values_of
-from tests.helpers.blocking_adapter import BlockingAdapter
 
-
-@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
-def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as connection:
-        yield connection
+client = clients.of_cluster_in_both_kinds
 
 
 def test_only_lineage_lists_all_the_forks_of_an_agent(cluster, agent_id, monkeypatch):

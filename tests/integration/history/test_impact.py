@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 from statehouse.cli.main import run
 from statehouse.models import Read
-from statehouse.testing import Server
 
 from statehouse import (
     AsyncStatehouse,
@@ -16,18 +15,10 @@ from statehouse import (
     check_events,
     conversations,
 )
+from tests.fixtures import clients, nodes
 
-
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def decide(client, agent, record=None, source="policy", **options):

@@ -1,18 +1,13 @@
 """Pagination, the put and get shortcuts, revert and rollback."""
 
-from contextlib import closing
-
 import pytest
 from statehouse._client.calls import undo
 
-from statehouse import ConflictError, InvalidRequestError, Statehouse, TooLargeError
+from statehouse import ConflictError, InvalidRequestError, TooLargeError
+from tests.fixtures import clients
 from tests.helpers.waiting import eventually
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with closing(Statehouse(cluster.endpoints)) as connection:
-        yield connection
+client = clients.of_cluster_for_the_file
 
 
 def test_pagination_in_both_directions(client, agent_id):

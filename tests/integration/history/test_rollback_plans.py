@@ -3,13 +3,10 @@
 import pytest
 from statehouse.models import Ownership
 
-from statehouse import ConflictError, Statehouse
+from statehouse import ConflictError
+from tests.fixtures import clients
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 @pytest.fixture

@@ -4,17 +4,15 @@ from datetime import timedelta
 
 import pytest
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 from tests.helpers.commits import assert_nothing_written
 from tests.helpers.waiting import eventually
 
 HOUR = timedelta(hours=1)
 
 
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 def let_a_ttl_pass(client, agent_id):

@@ -5,17 +5,16 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from statehouse.errors import CursorMovedError, PointOutOfRangeError
 from statehouse.models import Progress
-from statehouse.testing import LocalCluster
 
 from statehouse import ConflictError, NotFoundError, Statehouse
 from tests.conftest import StartCluster
+from tests.fixtures import clients
 from tests.helpers.agents import put
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
@@ -25,10 +24,7 @@ BOTH_CLIENTS = pytest.mark.parametrize(
 )
 
 
-@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
-def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as connection:
-        yield connection
+client = clients.of_cluster_in_both_kinds
 
 
 @pytest.fixture

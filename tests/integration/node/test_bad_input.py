@@ -35,6 +35,7 @@ from statehouse import (
     TooLargeError,
     TransactionError,
 )
+from tests.fixtures import clients
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.shell import Shell
 from tests.helpers.stalls import StallDetector
@@ -45,10 +46,7 @@ MIB = 1024 * 1024
 STATUS_CODE = grpc.StatusCode
 
 
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster
 
 
 @pytest.fixture

@@ -8,21 +8,12 @@ from statehouse.cli.main import run
 from statehouse.errors import IdempotencyKeyError, StatehouseError
 from statehouse.models import AttributesChange, Ownership
 from statehouse.models.attributes import ATTRIBUTES_KEY
-from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, TooLargeError, TransactionAbortedError, check_events
+from tests.fixtures import clients, nodes
 
-
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def found(client, where=None, **options):

@@ -8,15 +8,12 @@ from statehouse.errors import InvalidRequestError
 from statehouse.models import Attached
 from statehouse_proto.v2 import state_pb2
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 
 HOUR = timedelta(hours=1)
 
 
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster
 
 
 def test_an_abridged_replay_has_the_first_operations_in_scope_and_counts_the_rest(client, agent_id):

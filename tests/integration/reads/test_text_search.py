@@ -7,23 +7,16 @@ import pytest
 from statehouse._client.session.session import Session
 from statehouse.limits import PART_BYTES_MAX
 from statehouse.models import Attached
-from statehouse.testing import LocalCluster, Server
+from statehouse.testing import LocalCluster
 
 from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
+from tests.fixtures import clients, nodes
 
 EMAIL = "ann@example.com"
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def matches(client, texts=EMAIL, **options):

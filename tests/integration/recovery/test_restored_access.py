@@ -9,13 +9,11 @@ from statehouse.cli.main import run
 from statehouse.errors import NotAuthenticatedError
 
 from statehouse import Statehouse
+from tests.fixtures import directories
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-
-@pytest.fixture(autouse=True)
-def _beside_the_certificates(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+_beside_the_certificates = directories.work_in_tmp_path
 
 
 def refund_period(node, user):

@@ -10,13 +10,10 @@ import pytest
 from pydantic import BaseModel, RootModel, create_model
 from statehouse.errors import EffectFailedError, EffectUnknownError
 
-from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
+from statehouse import AsyncStatehouse, InvalidRequestError
+from tests.fixtures import clients
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

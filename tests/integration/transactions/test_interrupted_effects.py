@@ -9,16 +9,13 @@ import pytest
 from statehouse.errors import EffectUnknownError, LeaseHeldError
 
 from statehouse import AsyncStatehouse, Statehouse
-from tests.helpers.blocking_adapter import BlockingAdapter
+from tests.fixtures import clients
 
 LONG_TTL_S = 600
 """A call that waited for this would fail with LeaseHeldError."""
 
 
-@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
-def client(request, cluster):
-    with request.param(cluster.endpoints) as connection:
-        yield connection
+client = clients.of_cluster_in_both_kinds
 
 
 class SlowBank:

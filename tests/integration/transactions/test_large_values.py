@@ -31,6 +31,7 @@ from statehouse import (
     TooLargeError,
     check_events,
 )
+from tests.fixtures import clients
 from tests.helpers.markers import read_files
 from tests.helpers.waiting import eventually
 
@@ -38,10 +39,7 @@ FIRST = {"text": "é" * 600_000, "draft": 1}
 SECOND = random.Random(1).randbytes(2 * PART_BYTES_MAX + 1)
 
 
-@pytest.fixture
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster
 
 
 def values_in(events):

@@ -8,19 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from statehouse.integrations.chat import AsyncChat
 
-from statehouse import AsyncStatehouse, LeaseLostError, Statehouse
+from statehouse import AsyncStatehouse, LeaseLostError
+from tests.fixtures import clients
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def other(cluster):
-    with Statehouse(cluster.endpoints) as other:
-        yield other
+client = clients.of_cluster_for_the_file
+other = clients.of_cluster_for_the_file
 
 
 def lost_at_the_end():

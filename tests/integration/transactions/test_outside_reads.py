@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from statehouse import AsyncStatehouse, ConflictError, Get, Scan, Statehouse
+from statehouse import AsyncStatehouse, ConflictError, Get, Scan
+from tests.fixtures import clients
 
 READS = {
     "get": lambda c, _, agent: c.get(agent, "balance"),
@@ -35,16 +36,8 @@ READS_THAT_DO_NOT_COUNT = {
 }
 
 
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def other(cluster):
-    with Statehouse(cluster.endpoints) as other:
-        yield other
+client = clients.of_cluster_for_the_file
+other = clients.of_cluster_for_the_file
 
 
 @pytest.fixture

@@ -8,17 +8,15 @@ from statehouse.errors import ManagedKeyError
 from statehouse.integrations.langgraph._format.layout import OWNERSHIP
 from statehouse.models import Ownership
 
-from statehouse import InvalidRequestError, Statehouse, TransactionAbortedError, check_events
+from statehouse import InvalidRequestError, TransactionAbortedError, check_events
+from tests.fixtures import clients
 from tests.helpers.shell import Shell
 
 KEY = "langgraph/checkpoint//1"
 CHAT = Ownership("Parrot chat", keys=["turn/*"])
 
 
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 def put_owned(client, agent_id, key, value, ownership=OWNERSHIP):

@@ -10,12 +10,9 @@ from statehouse.errors import OutsideTransactionWarning
 from statehouse.integrations._base.conflicts import retry_conflicts
 
 from statehouse import AsyncStatehouse, ConflictError, Statehouse
+from tests.fixtures import clients
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Statehouse(cluster.endpoints) as client:
-        yield client
+client = clients.of_cluster_for_the_file
 
 
 @contextmanager

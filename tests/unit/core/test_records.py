@@ -8,9 +8,7 @@ from statehouse_server.core.model import Committed, Expectation, Kind, Metadata,
 from statehouse_server.core.system_records import CURSORS, FORK, LABEL, Cursor, Fork, Label
 from statehouse_server.core.validation import check_transaction
 
-from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
-    Writer,
     append,
     delete,
     entry_body,
@@ -121,16 +119,6 @@ def test_display_names_have_no_control_characters():
 
 
 # -- Checks against the current state
-
-
-@pytest.fixture
-def store():
-    return MemoryStore()
-
-
-@pytest.fixture
-def writer():
-    return Writer()
 
 
 def apply(store, *submissions):

@@ -6,16 +6,12 @@ import pytest
 from statehouse.errors import HistoryReplacedError, NotAuthenticatedError
 from statehouse.gateway import callers
 from statehouse.gateway.callers import Callers
-from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, StatehouseError
+from tests.fixtures import nodes
 
-
-@pytest.fixture(scope="module")
-def server():
-    """A plaintext node, which accepts every token."""
-    with Server() as server:
-        yield server
+# A plaintext node, which accepts every token.
+server = nodes.server
 
 
 @pytest.fixture

@@ -1,12 +1,15 @@
-"""Fixtures: a store on RocksDB or in memory, and a writer."""
+"""Fixtures: a store on RocksDB or in memory, and its history."""
 
 from contextlib import closing
 
 import pytest
 
+from tests.fixtures import stores
 from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import Writer
+from tests.unit.storage.timed_history import History
+
+writer = stores.writer
 
 
 @pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
@@ -15,6 +18,8 @@ def store(request, tmp_path):
         yield store
 
 
-@pytest.fixture
-def writer():
-    return Writer()
+@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
+def history(request, tmp_path):
+    store = request.param(tmp_path)
+    yield History(store)
+    store.close()

@@ -9,20 +9,13 @@ from statehouse_server.core.query_results import NextPage
 from statehouse_server.core.system_records import Fork, Removal
 from statehouse_server.storage import activity
 
-from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, delete, entry_body, system_operation, write
+from tests.fixtures import stores
+from tests.oracle.writing import delete, entry_body, system_operation, write
 
 AGENTS = ("a", "b", "chat/", "chat/1", "chat/2", "chat/x/1", "team/a", "team/b")
 
 
-@pytest.fixture
-def store():
-    return MemoryStore()
-
-
-@pytest.fixture
-def writer():
-    return Writer()
+store = stores.in_memory
 
 
 def commit(store, writer, *operations, **options):

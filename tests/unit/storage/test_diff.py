@@ -14,21 +14,12 @@ from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.views import StateView
 
 from tests.helpers.selection import extended
-from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import append, delete, entry_body, system_operation, write
 from tests.unit.storage.row_counting import CountedRows
-from tests.unit.storage.timed_history import History
 
 AGENTS = ["a", "b", "c", "d"]
 KEYS = [f"{group}/{number}" for group in "xy" for number in range(4)]
 TTL_US = 90_000_000
-
-
-@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
-def history(request, tmp_path):
-    store = request.param(tmp_path)
-    yield History(store)
-    store.close()
 
 
 def head_of(history):

@@ -6,22 +6,13 @@ from statehouse_server.core.feature_levels import PINS_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Fork, Label, Removal, Rule
 
-from tests.helpers.selection import extended
 from tests.oracle import writing
-from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import system_operation, write
-from tests.unit.storage.timed_history import HOUR_US, History
+from tests.unit.storage.timed_history import HOUR_US
 
 LONG_US = 100 * HOUR_US
 LONG_RULE = Rule("", "", duration_us=LONG_US)
 HEARTBEAT_RULE = Rule("", "heartbeat", versions=1)
-
-
-@pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
-def history(request, tmp_path):
-    store = request.param(tmp_path)
-    yield History(store)
-    store.close()
 
 
 def read(history, agent, at=None):

@@ -40,7 +40,7 @@ from statehouse.integrations.langgraph._words.rows import SCREEN_ROWS
 from statehouse.models import Grant
 
 from statehouse import conversations
-from tests.frameworks.langgraph.requests.logging_provider import LoggingProvider
+from tests.frameworks.langgraph.requests import fixtures
 from tests.frameworks.support.langgraph_support import Model, graph_of
 from tests.frameworks.support.model_requests_support import (
     RECORDS,
@@ -61,15 +61,8 @@ ALLERGY = "I am allergic to peanuts."
 DINNER = (ALLERGY, "Which starter?", "Which dessert?")
 
 
-@pytest.fixture
-def saver(statehouse):
-    return StatehouseSaver(statehouse, record_requests=True)
-
-
-@pytest.fixture
-def server():
-    with LoggingProvider() as server:
-        yield server
+saver = fixtures.saver
+server = fixtures.server
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from statehouse.conversations.model import TokenUsage
 from statehouse.integrations.langgraph import StatehouseSaver, read_requests
 from statehouse.integrations.langgraph._runtime import model_calls
 
-from tests.frameworks.langgraph.requests.logging_provider import LoggingProvider
+from tests.frameworks.langgraph.requests import fixtures
 from tests.frameworks.support.langgraph_support import Model
 from tests.frameworks.support.model_requests_support import config_of, explain, recorded_replies
 
@@ -31,10 +31,7 @@ class Recall(BaseModel):
     count: int
 
 
-@pytest.fixture
-def server():
-    with LoggingProvider() as server:
-        yield server
+server = fixtures.server
 
 
 @pytest.fixture
@@ -53,9 +50,7 @@ def run(statehouse):
     return run
 
 
-@pytest.fixture
-def follow(capsys):
-    return lambda words="Harlow": explain(capsys, "t", "--text", words)
+follow = fixtures.follow
 
 
 def first_line(model):

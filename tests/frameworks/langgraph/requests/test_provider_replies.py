@@ -26,6 +26,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._decoder.blocks import without_encoded_data
 
 from statehouse import conversations
+from tests.frameworks.langgraph.requests import fixtures
 from tests.frameworks.langgraph.requests.logging_provider import API_KEY, LoggingProvider
 from tests.frameworks.support import provider
 from tests.frameworks.support.langgraph_support import Model, graph_of
@@ -55,15 +56,8 @@ CITED = [
 ]
 
 
-@pytest.fixture
-def saver(statehouse):
-    return StatehouseSaver(statehouse, record_requests=True)
-
-
-@pytest.fixture
-def server():
-    with LoggingProvider() as server:
-        yield server
+saver = fixtures.saver
+server = fixtures.server
 
 
 @pytest.fixture(scope="module")
@@ -77,9 +71,7 @@ def page(browser, statehouse):
     return lambda: text_of(get(browser, f"/agent?id=t&ns={statehouse.namespace}"))
 
 
-@pytest.fixture
-def follow(capsys):
-    return lambda words="Harlow": explain(capsys, "t", "--text", words)
+follow = fixtures.follow
 
 
 def replying(content, **fields):

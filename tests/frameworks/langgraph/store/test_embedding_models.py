@@ -1,7 +1,6 @@
 """The store's vectors if a model's name misleads, a text is refused, or a writer has no model."""
 
 from random import Random
-from uuid import uuid4
 
 import pytest
 from langgraph.store.base import PutOp
@@ -9,7 +8,7 @@ from langgraph.store.memory import InMemoryStore
 from statehouse.errors import EmbeddingError
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 
 DIMS = 8
 NOTES = ("ada", "notes")
@@ -33,10 +32,7 @@ class Model:
         return {"embed": self, "dims": DIMS, "model": name, "fields": list(fields)}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=str(uuid4())) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 def fill(store, count, namespace=NOTES):

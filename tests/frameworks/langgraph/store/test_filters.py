@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from typing import TypedDict
-from uuid import uuid4
 
 import pytest
 from langgraph.graph import START, StateGraph
@@ -24,6 +23,7 @@ from statehouse.memories.store_layout import item_address
 from statehouse.models import Grant
 
 from statehouse import InvalidRequestError, PermissionDeniedError, Statehouse
+from tests.fixtures import clients
 from tests.helpers.waiting import eventually
 
 DOCS = ("docs",)
@@ -34,10 +34,7 @@ OPERANDS = [*STRINGS, 2, 2.0, 2.5, 10**20, True, False, [2], [2.0, "é"], [], {"
 FIELDS = ["x", "y", "é", 'q"']
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from statehouse._shared.backup.backup_format import Reader, Writer
 from statehouse._shared.backup.object_store import ObjectStoreError
 from statehouse.cli.commands import erasure_log as command
 from statehouse.errors import StatehouseError, UnavailableError
-from statehouse.testing import Server
 
 from statehouse import Statehouse
+from tests.fixtures import nodes
 from tests.helpers import forking
 from tests.helpers.daemon import DAEMON
 from tests.helpers.waiting import eventually
@@ -22,11 +22,8 @@ from tests.helpers.waiting import eventually
 HOUR_US = 60 * 60 * 1_000_000
 
 
-@pytest.fixture(scope="module")
-def server():
-    """The log covers all namespaces, so other tests' erasures must not be in it."""
-    with Server() as server:
-        yield server
+# The log covers all namespaces, so other tests' erasures must not be in it.
+server = nodes.server
 
 
 def erase(client, agent):

@@ -9,10 +9,9 @@ from statehouse._client.algorithms.verify import Link, body_of
 from statehouse.cli.commands.kept_namespaces import KeptNamespaces
 from statehouse.cli.commands.witness import Witness, locked_witness
 
+from tests.fixtures import directories
 
-@pytest.fixture
-def path(tmp_path):
-    return tmp_path / "witness"
+path = directories.witness_file
 
 
 @pytest.fixture

@@ -13,10 +13,9 @@ from statehouse.cli.common import output
 from statehouse.errors import HistoryRewrittenError, UnavailableError
 from statehouse.groups import Integrity
 
+from tests.fixtures import directories
 
-@pytest.fixture
-def path(tmp_path):
-    return tmp_path / "witness"
+path = directories.witness_file
 
 
 def extend(path, *history):

@@ -12,11 +12,6 @@ from statehouse_cluster.network.certificates import CertificateError, NodeCertif
 from tests.helpers.certificates import CertificateAuthority
 
 
-@pytest.fixture
-def ca(tmp_path: Path) -> CertificateAuthority:
-    return CertificateAuthority(tmp_path)
-
-
 def other_ca(ca: CertificateAuthority) -> Path:
     directory = ca.store("n1", ca.make("node/n1"))
     (directory / "ca.crt").write_bytes(CertificateAuthority(ca.directory).pair.certificate)

@@ -20,11 +20,6 @@ def peers():
 
 
 @pytest.fixture
-def ca(tmp_path):
-    return CertificateAuthority(tmp_path)
-
-
-@pytest.fixture
 def tls_peers(ca):
     a, b = (Peer(name, certificates=ca.node(name)) for name in "ab")
     with closing(a), closing(b):

@@ -19,11 +19,6 @@ from tests.helpers.peers import Peer, linked, until
 
 
 @pytest.fixture
-def ca(tmp_path: Path) -> CertificateAuthority:
-    return CertificateAuthority(tmp_path)
-
-
-@pytest.fixture
 def make(ca: CertificateAuthority) -> Iterator[Callable[..., Peer]]:
     """Create peers with their own certificates, or with that of the node named `certificate`."""
     with contextlib.ExitStack() as stack:

@@ -36,16 +36,6 @@ from tests.oracle.writing import (
 )
 
 
-@pytest.fixture
-def store():
-    return MemoryStore()
-
-
-@pytest.fixture
-def writer():
-    return Writer()
-
-
 def apply(store, *submissions, at_us=START_US):
     return store.apply(entry_body(*submissions, at_us=at_us))[0]
 

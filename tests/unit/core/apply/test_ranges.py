@@ -25,16 +25,6 @@ from tests.oracle.writing import (
 KEYS = ("a", "job/", "job/1", "job/2", "job/3", "job/4", "job0", "z")
 
 
-@pytest.fixture
-def store():
-    return MemoryStore()
-
-
-@pytest.fixture
-def writer():
-    return Writer()
-
-
 def apply(store, *submissions, at_us=START_US):
     return store.apply(entry_body(*submissions, at_us=at_us))[0]
 

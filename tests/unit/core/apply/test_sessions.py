@@ -26,11 +26,6 @@ from tests.oracle.writing import (
 WINDOW_US = limits.DEDUP_WINDOW_US
 
 
-@pytest.fixture
-def store():
-    return MemoryStore()
-
-
 def send(store, txn, *, at_us=START_US, born_at=0, acknowledged=0):
     """Applies one attempt. `born_at` is the latest commit_ts when the client's session began."""
     encoded = submission(txn, born_at=born_at, acknowledged=acknowledged)

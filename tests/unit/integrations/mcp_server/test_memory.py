@@ -12,16 +12,12 @@ from statehouse._client.calls.search import search_index
 from statehouse.errors import ManagedKeyError
 from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory, point
-from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
+from tests.fixtures import nodes
 from tests.helpers.searches import search_with_an_index
 
-
-@pytest.fixture(scope="module")
-def server():
-    with Server() as server:
-        yield server
+server = nodes.server
 
 
 @pytest.fixture

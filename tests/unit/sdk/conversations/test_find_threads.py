@@ -7,17 +7,14 @@ import pytest
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations import find_threads, tag_thread
 from statehouse.conversations._threads import threads
-from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, Statehouse
+from tests.fixtures import nodes
 
 START = datetime(2024, 1, 1, tzinfo=UTC)
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as server:
-        yield server
+server = nodes.server
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from urllib.parse import unquote
 import pytest
 from statehouse._shared.backup import object_store
 from statehouse._shared.backup.object_store import AccessDeniedError, ObjectPath, ObjectStoreError
-from statehouse.testing import Server
 from statehouse_platform import IS_POSIX
 
 from statehouse import Statehouse
+from tests.fixtures import nodes
 from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
@@ -140,11 +140,8 @@ def test_wrong_endpoint_is_not_retried_for_minutes(bucket, monkeypatch, size_byt
             ObjectPath.from_url("s3://backups/a").write_bytes(bytes(size_bytes))
 
 
-@pytest.fixture(scope="module")
-def server():
-    """The log covers all namespaces, so other tests' erasures must not be in it."""
-    with Server() as server:
-        yield server
+# The log covers all namespaces, so other tests' erasures must not be in it.
+server = nodes.server
 
 
 @pytest.fixture

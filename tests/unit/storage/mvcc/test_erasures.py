@@ -11,7 +11,7 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal
 from tests.helpers.chain import check_chain
 from tests.helpers.selection import extended
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import Writer, entry_body, expect, system_operation, write
+from tests.oracle.writing import entry_body, expect, system_operation, write
 
 
 @pytest.fixture(params=[InMemory, *extended([OnRocksDB])])
@@ -19,11 +19,6 @@ def store(request, tmp_path):
     store = request.param(tmp_path)
     yield store
     store.close()
-
-
-@pytest.fixture
-def writer():
-    return Writer()
 
 
 def finish_erasures(store):

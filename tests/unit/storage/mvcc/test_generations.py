@@ -33,11 +33,6 @@ def store(request, tmp_path):
     store.close()
 
 
-@pytest.fixture
-def writer():
-    return Writer()
-
-
 def remove(agent="a"):
     return system_operation(Removal(), agent=agent)
 

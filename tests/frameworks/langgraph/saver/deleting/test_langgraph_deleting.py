@@ -1,7 +1,6 @@
 """Deleting and erasing affect only their target, and never change another value."""
 
 from typing import TypedDict
-from uuid import uuid4
 
 import pytest
 from langchain_core.messages import HumanMessage
@@ -15,9 +14,9 @@ from statehouse.integrations.langgraph._saver.deleting import deletion
 
 from statehouse import (
     StaleOwnerError,
-    Statehouse,
     conversations,
 )
+from tests.fixtures import clients
 from tests.frameworks.support.langgraph_support import (
     THREAD,
     Log,
@@ -31,10 +30,7 @@ from tests.frameworks.support.langgraph_support import (
 COPY_THREAD = {"configurable": {"thread_id": "copy"}}
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

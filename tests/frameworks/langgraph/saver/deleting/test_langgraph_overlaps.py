@@ -7,7 +7,6 @@ races enumerates the others.
 import itertools
 from pathlib import Path
 from typing import Annotated, TypedDict
-from uuid import uuid4
 
 import pytest
 from langgraph.channels.delta import DeltaChannel
@@ -19,15 +18,12 @@ from statehouse.integrations.langgraph._saver.deleting import deletion, erasure
 from statehouse.integrations.langgraph._saver.loading import deltas
 
 from statehouse import ConflictError, InvalidRequestError, Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.expiry_support import retention_runner
 from tests.frameworks.support.langgraph_support import THREAD, is_in_history, two_steps
 from tests.frameworks.support.pruning_support import HookedSaver
 
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ test_langgraph_twins.py compares it with a twin thread in random histories.
 
 import sqlite3
 from contextlib import closing
-from uuid import uuid4
 
 import pytest
 from langgraph.checkpoint.sqlite import SqliteSaver
@@ -16,7 +15,8 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._saver import putting
 
-from statehouse import InvalidRequestError, Statehouse, conversations
+from statehouse import InvalidRequestError, conversations
+from tests.fixtures import clients
 from tests.frameworks.support import importing_support
 from tests.frameworks.support.expiry_support import retention_runner
 from tests.frameworks.support.langgraph_support import (
@@ -29,11 +29,7 @@ from tests.frameworks.support.langgraph_support import (
 )
 from tests.frameworks.support.listing_support import assert_constant, count_reads
 
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

@@ -23,17 +23,14 @@ from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver.loading import deltas
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.listing_support import count_reads, record_reads
 
 CHANNELS = ["log", "files", "notes"]
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 class MirroredSaver(StatehouseSaver):

@@ -14,23 +14,16 @@ from statehouse.integrations.langgraph._store.items import stored_form
 from statehouse.memories.store_layout import item_address
 
 from statehouse import Statehouse
+from tests.fixtures import clients
+from tests.frameworks.support import listing_support
 from tests.frameworks.support.listing_support import (
     SIZES,
     assert_constant,
-    count_reads,
     record_reads,
 )
 
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
-
-
-@pytest.fixture
-def records_read(monkeypatch):
-    return count_reads(monkeypatch)
+client = clients.in_new_namespace
+records_read = listing_support.records_read
 
 
 def id_at(milliseconds):

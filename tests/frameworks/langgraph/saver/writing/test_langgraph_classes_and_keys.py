@@ -15,7 +15,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver.writing import untouched
 from statehouse.models import Grant
 
-from statehouse import Statehouse
+from tests.fixtures import clients
 from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.pruning_support import HookedSaver
 from tests.frameworks.support.release_support import deploy_classes, encrypting
@@ -38,10 +38,7 @@ CHANGES = {
 """The classes that store a value, that value, and the classes of another release."""
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture(params=["plain", "encrypted"])

@@ -19,6 +19,7 @@ from statehouse.integrations.langgraph._format.layout import CHANNELS
 from statehouse.integrations.langgraph._saver.writing import branching
 
 from statehouse import TooLargeError
+from tests.fixtures import savers
 from tests.frameworks.support.expiry_support import config_of, retention_runner
 from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.official_databases import Target
@@ -50,10 +51,7 @@ class Files(TypedDict):
 both_kinds = pytest.mark.parametrize("kind", [Plain, Deltas])
 
 
-@pytest.fixture
-def saver(statehouse):
-    with StatehouseSaver(statehouse) as saver:
-        yield saver
+saver = savers.of_statehouse
 
 
 def graph_of(kind, saver):

@@ -13,15 +13,12 @@ from langgraph.graph import START, StateGraph
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 from tests.frameworks.support.langgraph_support import THREAD
 from tests.frameworks.support.pruning_support import HookedSaver
 
-
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 class Reversing:

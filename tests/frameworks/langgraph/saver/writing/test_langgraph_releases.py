@@ -35,7 +35,8 @@ from statehouse.integrations.langgraph._saver.parent import Parent
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.writing import undeclared
 
-from statehouse import InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError
+from tests.fixtures import clients
 from tests.frameworks.races.node import Node
 from tests.frameworks.support.langgraph_support import THREAD, SaltedCipher
 from tests.frameworks.support.pruning_support import HookedSaver
@@ -45,10 +46,7 @@ PLAIN = Annotated[list, operator.add]
 SERDE = EncryptedSerializer(SaltedCipher())
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, f"test-{uuid4()}") as client:
-        yield client
+client = clients.in_new_namespace
 
 
 @pytest.fixture

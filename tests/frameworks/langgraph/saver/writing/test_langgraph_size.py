@@ -24,14 +24,13 @@ from statehouse.integrations.langgraph._saver.loading import listed_chunks, read
 from statehouse.integrations.langgraph._saver.tagging import Tagger
 
 from statehouse import Statehouse
+from tests.fixtures import clients
 
 THREAD = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
 MIB = 1 << 20
 
 
-@pytest.fixture
-def namespace():
-    return f"test-{uuid4()}"
+namespace = clients.namespace
 
 
 @pytest.fixture
