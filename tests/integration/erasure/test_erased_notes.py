@@ -8,7 +8,7 @@ import grpc
 import pytest
 from statehouse.cli.main import run
 from statehouse.models import Grant, Metadata
-from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE
+from statehouse_proto.services import CLUSTER_SERVICE
 
 from statehouse import Statehouse, check_events
 from tests.helpers.markers import random_letters
@@ -175,17 +175,3 @@ def test_a_complete_replay_must_have_the_erasure_that_a_note_names(admin):
     assert check_events([*earlier, delete, erasure], complete=True).ok
     assert not check_events([*earlier, forged, erasure], complete=True).ok
     assert not check_events([delete], complete=True).ok
-
-
-def test_a_client_that_cannot_check_notes_is_told_to_upgrade(secure, admin):
-    admin.put("plain", "key", 1)
-    admin.put("noted", "key", 1, reason="why")
-
-    def replay(agent, **fields):
-        node, scope = secure.nodes[0], {"namespace": "default", "agent_id": agent}
-        token = "authorization", f"Bearer {secure.credentials()['token']}"
-        return secure.call(node, STATE_SERVICE, "Replay", token, **scope, **fields)
-
-    assert "upgrade the client" in replay("noted", with_proof=True).details()
-    assert replay("noted")[0].events[0].metadata.reason == "why"
-    assert replay("plain", with_proof=True)[0].events[0].body

@@ -4,7 +4,6 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.model import Event, Record
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
@@ -39,8 +38,6 @@ class EventScope:
     """Continues a watch, so it includes the agent's removal even if the name was reused since."""
     caller: Caller | None = None
     """Filters `with_reads` by this caller's permissions. None disables filtering."""
-    checks_notes: bool = False
-    """Whether the client can check the proof of a commit whose note is stored apart."""
     operations_max: int = 0
     """Each event has only its first operations in scope. 0 for all."""
     commits: tuple[int, ...] = ()
@@ -84,8 +81,6 @@ class EventScope:
             operations_max=self.operations_max,
             truncate=self._truncate,
         )
-        if self.with_proof and not self.checks_notes:
-            events = map(_require_no_note, events)
         caller, max_bytes = self.caller, self.preview_bytes
         if caller is not None:
             events = (event and without_unreadable_reads(event, caller) for event in events)
@@ -95,16 +90,6 @@ class EventScope:
 
     def _truncate(self, record: Record) -> Record:
         return record if self.preview_bytes is None else truncate_record(record, self.preview_bytes)
-
-
-def _require_no_note(event: Event | Pause) -> Event | Pause:
-    """Keeps a proof from a client that would take it for a forgery."""
-    if event is not None and event.body.note_digest:
-        raise invalid_argument(
-            f"the proof of commit {event.commit_ts} has a format that this client cannot check; "
-            "upgrade the client to 0.16.0 or later (in gRPC, set checks_notes)"
-        )
-    return event
 
 
 class EventReader:

@@ -192,7 +192,6 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         request.with_before,
         request.preview_bytes if request.HasField("preview_bytes") else None,
         complete=request.HasField("start") and not request.skip_trimmed,
-        checks_notes=request.checks_notes,
         operations_max=request.operations_max,
         commits=tuple(sorted(set(request.commits))),
         removed_at=request.removed_at,

@@ -422,7 +422,7 @@ def test_proof_allows_recomputing_the_chain_and_is_sent_only_on_request(tmp_path
     async def scenario():
         async with serving(tmp_path) as node:
             await write_history(node)
-            pages = await node.call("state", "Replay", with_proof=True, checks_notes=True)
+            pages = await node.call("state", "Replay", with_proof=True)
             previous = bytes(32)
             events = [event for page in pages for event in page.events]
             for event in events:
@@ -441,7 +441,7 @@ def test_proof_only_covers_all_events_without_their_content(tmp_path):
         async with serving(tmp_path) as node:
             await write_history(node)
             await node.commit(label("a", "then", 2))
-            complete = await node.call("state", "Replay", with_proof=True, checks_notes=True)
+            complete = await node.call("state", "Replay", with_proof=True)
             proof_only = await node.call("state", "Replay", proof_only=True)
             links = [link for page in proof_only for link in page.events]
             assert [
