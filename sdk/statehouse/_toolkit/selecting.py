@@ -8,12 +8,12 @@ from statehouse._client.aio.client import AsyncStatehouse
 from statehouse._client.calls import querying, selection
 from statehouse._client.calls.querying import Order as Order
 from statehouse._client.calls.search import search
+from statehouse._client.calls.search.search_in_node import Found
 from statehouse._client.calls.selection import Filter as Filter
 from statehouse._client.calls.selection import Name, Row
 from statehouse._client.wire import requests
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse.models.history import ReadOptions
-from statehouse.models.search import SearchHit
 
 
 class Keys(NamedTuple):
@@ -28,19 +28,27 @@ class Keys(NamedTuple):
     only_items: bool = False
 
 
+class Rows(list[Row]):
+    """A page of records, which names its point even if it is empty."""
+
+    served_at = 0
+
+
 async def newest_rows(
     client: AsyncStatehouse, keys: Keys, filter: Filter, offset: int, limit: int
-) -> list[Row]:
+) -> Rows:
     """Return a page of the records that a filter selects, the most recently updated first."""
     request = _selection(client, keys, only_items=keys.only_items, newest=True)
     page = requests.checked_number(offset, "offset"), requests.checked_number(limit, "limit")
-    return await session_of(client).run(selection.rows, request, filter, *page)
+    rows = Rows(await session_of(client).run(selection.rows, request, filter, *page))
+    rows.served_at = selection.served_at(request)
+    return rows
 
 
 async def list_paths(
     client: AsyncStatehouse, keys: Keys, delimiter: str, after: Name | None, limit: int
-) -> tuple[list[Name], bool]:
-    """Like `list_keys` with a delimiter, but with each path's agent, and whether more follow."""
+) -> selection.Paths:
+    """Like `list_keys` with a delimiter, but with each path's agent."""
     limit = requests.checked_number(limit, "limit")
     position = after and {"agent_id": after[0], "key": after[1]}
     request = _selection(client, keys, delimiter=delimiter, after=position, limit=limit)
@@ -81,7 +89,7 @@ def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.Scan
 
 async def search_agents(
     client: AsyncStatehouse, agent_prefix: str, query: str, **options: Any
-) -> list[tuple[str, SearchHit]] | None:
+) -> Found | None:
     """Like `client.search`, in all agents with a prefix. Each hit comes with its agent.
 
     Return None if the node cannot rank them, so that each must be searched by itself.

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from typing import TypeVar, cast
 
 from statehouse._client.aio.client import AsyncStatehouse
@@ -17,6 +18,7 @@ from statehouse._client.transport.local.transport import LocalTransport
 from statehouse._shared.threads import in_thread
 from statehouse._toolkit.view_sessions import InlineSession, WorkerSession
 from statehouse.config import ClientConfig
+from statehouse.models.history import Head
 
 Client = TypeVar("Client", Statehouse, AsyncStatehouse)
 Result = TypeVar("Result")
@@ -26,6 +28,14 @@ def inline_view(client: Statehouse) -> AsyncStatehouse:
     """Return the asyncio API over a blocking client's connections. Drive it with `run_inline`."""
     session = InlineSession(client._session)
     return AsyncStatehouse._on_session(session, client._config, client._scope, owns_session=False)
+
+
+def pinned_view(client: AsyncStatehouse, commit_ts: int) -> AsyncStatehouse:
+    """Like `as_of`, but without a call, for a commit at which a read has been served."""
+    if not commit_ts:
+        return client  # Before the first commit, there is no point to name.
+    # Another node may not have that commit yet, so the reads must not be stale.
+    return client._with_scope(replace(client._scope, point=Head(commit_ts, b""), stale=False))
 
 
 def new_blocking_client(like: Statehouse | AsyncStatehouse) -> Statehouse:

@@ -232,8 +232,17 @@ class _Pages:
         return [by_rank[each] for each in ranks]
 
 
-async def paths(session: Session, request: state.ScanRequest) -> tuple[list[Name], bool]:
-    """Return the agents and paths of a selection with a delimiter, and whether more follow."""
-    selected = (await select(session, request)).selected
+class Paths(NamedTuple):
+    """A page of a selection with a delimiter: agents and paths, and the commit that was read."""
+
+    names: list[Name]
+    has_more: bool
+    served_at: int
+
+
+async def paths(session: Session, request: state.ScanRequest) -> Paths:
+    """Return a page of a selection with a delimiter."""
+    response = await select(session, request)
+    selected = response.selected
     names = [(agent.agent_id, path) for agent in selected.paths for path in agent.paths]
-    return names, selected.HasField("next")
+    return Paths(names, selected.HasField("next"), response.served_at)

@@ -23,13 +23,15 @@ SEARCHED_AT: Final = PREFIX + "searched_at"
 """The points of the searches that no recorded hit shows, separated by spaces."""
 MESSAGES_AT: Final = PREFIX + "messages_at"
 """On a chat's step: the points at which it read the messages. 0 if there were none yet."""
+STORE_READS: Final = PREFIX + "store_reads"
+"""On the result of a LangGraph task: each read of the store, in order, as `POINT:RESULTS`."""
 RESTORED_AT: Final = PREFIX + "restored_at"
 """On a rollback or a revert that deletes a key again: the point that it restored. A merge looks
 there to tell an expiry from a deletion."""
 
 
 def points_in(extra: Mapping[str, str], name: str) -> list[int]:
-    """Return the commit_ts numbers in one of the three entries above."""
+    """Return the commit_ts numbers in an entry that lists only those."""
     return [int(text) for text in extra.get(name, "").split() if _POINT.fullmatch(text)]
 
 
@@ -55,5 +57,5 @@ def kept_entries(
 
 def without(extra: Mapping[str, str]) -> dict[str, str]:
     """Return `extra` as people should see it, without the entries that only code reads."""
-    hidden = KEEP, SEARCHED_AT, MESSAGES_AT, RESTORED_AT
+    hidden = KEEP, SEARCHED_AT, MESSAGES_AT, STORE_READS, RESTORED_AT
     return {name: text for name, text in extra.items() if name not in hidden}

@@ -140,13 +140,12 @@ async def search(
 
 async def search_agents(
     session: Session, query: Search, at: At | None
-) -> list[tuple[str, SearchHit]] | None:
+) -> search_in_node.Found | None:
     """Search all agents whose ids begin with that of the query. Each hit comes with its agent.
 
     Return None if the node cannot rank them, so that each must be searched by itself.
     """
-    found = await _try_in_node(session, query, await _query_vector(session, query), at, True)
-    return found.hits if found else None
+    return await _try_in_node(session, query, await _query_vector(session, query), at, True)
 
 
 @contextmanager

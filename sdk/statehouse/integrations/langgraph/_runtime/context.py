@@ -5,6 +5,7 @@ to tell one run from another. Both provenance and the fence need that, and would
 key changed. So `contract` tries every key here before a process runs its first graph.
 """
 
+import dataclasses
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ _DURABILITY: Final = "__pregel_durability"
 _READ: Final = "__pregel_read"
 _RUNTIME: Final = "__pregel_runtime"
 _TASK_ID: Final = "__pregel_task_id"
+_RUN_SETTINGS: Final = frozenset({"thread_id", "checkpoint_id", "checkpoint_ns", _CHECKPOINT_MAP})
 _ATTACHMENT: Final = "__pregel_statehouse_run"
 """Our own key. LangGraph leaves names with its prefix out of what it streams and stores."""
 
@@ -132,11 +134,34 @@ def invocation_of(config: Config) -> object:
 
 def context_field(config: Config, name: str) -> object:
     """Return a field of what a run was given as `context=`, or None."""
-    given = getattr(invocation_of(config), "context", None)
+    given = context_of(config)
     try:
         return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
     except Exception:  # It may be a property that raises if nobody is logged in.
         return None
+
+
+def own_settings(config: Config) -> list[str]:
+    """Return the names in a config's `configurable`, except those that LangGraph has put there."""
+    return [
+        name
+        for name in map(str, settings_of(config).keys() - _RUN_SETTINGS)
+        # Its Agent Server adds such names as `__after_seconds__`.
+        if not name.startswith("__pregel_") and not name.endswith("__")
+    ]
+
+
+def context_of(config: Config) -> object:
+    """Return what a run was given as `context=`, or None."""
+    return getattr(invocation_of(config), "context", None)
+
+
+def field_names(context: object) -> list[str]:
+    """Return the names of the fields of a run's context. No value is read."""
+    if dataclasses.is_dataclass(context):
+        return [field.name for field in dataclasses.fields(context)]
+    fields = context if isinstance(context, Mapping) else getattr(context, "__dict__", ())
+    return list(map(str, fields))
 
 
 def control_of(config: Config) -> object:

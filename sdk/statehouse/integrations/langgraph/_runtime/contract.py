@@ -141,8 +141,10 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
         "a task's run": all(context.attachment_of(config) is seen for config in configs),
         "a run's control": control is not None and context.control_of(task.config) is control,
         "a run's context": all(
-            context.context_field(config, "text") == _NAME for config in (seen["load"], task.config)
+            context.context_field(config, "text") == _NAME
+            for config in (seen["load"], task.config, result_config)
         ),
+        "a run's own settings": not context.own_settings(result_config),
         "a task's checkpoint": task.checkpoints == {"": checkpoint_id},
         "a task's path": task.path == f"node:{task.id}",
         "a run's durability": all(context.durability_of(config) == "sync" for config in configs),

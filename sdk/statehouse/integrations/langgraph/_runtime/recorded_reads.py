@@ -31,7 +31,12 @@ from statehouse.integrations.langgraph._format.user_field import UserField, user
 from statehouse.integrations.langgraph._runtime import context, memory_managers, runs
 from statehouse.integrations.langgraph._runtime.context import GraphTask, settings_of
 from statehouse.integrations.langgraph._runtime.fences import FencedRun, RunUsers, run_of
-from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs, Task
+from statehouse.integrations.langgraph._runtime.step_inputs import (
+    Inputs,
+    StepInputs,
+    StoreRead,
+    Task,
+)
 from statehouse.memories.store_layout import WRITER_NAME_CHARS_MAX
 
 _logger = logging.getLogger("statehouse")
@@ -91,8 +96,10 @@ class CallingStep:
         labels = {attribute_value(label) for namespace in namespaces for label in namespace}
         return self.fences if self.fenced_labels & labels else ()
 
-    def read(self, rows: Iterable[tuple[str, StateResult]], first_rank: int = 0) -> None:
-        """Note the records that the step read, each with its agent.
+    def read(
+        self, call: StoreRead, rows: Iterable[tuple[str, StateResult]], first_rank: int = 0
+    ) -> None:
+        """Note a read of the step, and the records that it got, each with its agent.
 
         With `first_rank`, they are the results of a search, in order.
         """
@@ -104,7 +111,8 @@ class CallingStep:
             if row.committed_at is not None
         ]
         for inputs, task in self.recorders:
-            inputs.add(task, self.location.namespace, reads, self.recorders[-1].task.graph.thread)
+            outermost = self.recorders[-1].task.graph.thread
+            inputs.add(task, self.location.namespace, reads, outermost, call)
         if self.run is not None:
             is_recorded = bool(self.recorders)
             for agent_id, row, rank in reads:

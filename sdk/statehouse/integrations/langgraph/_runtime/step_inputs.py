@@ -9,10 +9,11 @@ See docs/design/history.md#observations-and-links.
 """
 
 import logging
+import re
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -32,10 +33,32 @@ TRACKED_CHECKPOINTS_MAX: Final = 10_000
 WRITES_MAX: Final = 100
 """The maximum number of store writes that one commit lists."""
 
+CALLS_MAX: Final = 400
+"""The same for the reads whose points it lists. Both lists fit in a commit's metadata."""
+
+_STORE_READ: Final = re.compile(r"([0-9]{1,19}):([0-9]{1,19})")
+
 Reads = dict[tuple[str, str, str, int], tuple[int, int]]
 """When each version was read and its search rank, by namespace, agent, key and version."""
 
 _logger = logging.getLogger("statehouse")
+
+
+class StoreRead(NamedTuple):
+    """One get, search or listing, as `rerun_steps` needs to know it.
+
+    It can never be erased, so it says nothing of what was asked for, which may be personal data.
+    """
+
+    served_at: int
+    """Its point, or 0 if it had no single one."""
+    result_count: int
+
+
+def store_reads_in(extra: Mapping[str, str]) -> list[StoreRead]:
+    """Return the reads that a commit's metadata lists, in order. Before 0.18.0, it lists none."""
+    pairs = _STORE_READ.findall(extra.get(markers.STORE_READS, ""))
+    return [StoreRead(int(point), int(count)) for point, count in pairs]
 
 
 class Task(Struct, frozen=True):
@@ -77,18 +100,23 @@ class Inputs:
     """The commits of the steps' store writes."""
     caller: str = ""
     """The thread that ran this one as a subagent."""
+    calls: list[StoreRead] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         return bool(self.reads or self.links or self.writes)
 
     @property
     def extra(self) -> dict[str, str]:
-        """The commit's `extra` metadata, which lists the store writes of its steps."""
+        """The commit's `extra` metadata, which lists the store reads and writes of its steps."""
         extra = {
             STORE_WRITES: " ".join(map(str, self.writes[-WRITES_MAX:])),
             CALLING_THREAD: self.caller[:WRITER_NAME_CHARS_MAX],
         }
-        return markers.kept_entries({name: value for name, value in extra.items() if value})
+        kept = markers.kept_entries({name: value for name, value in extra.items() if value})
+        if self.calls:
+            calls = self.calls[:CALLS_MAX]
+            kept[markers.STORE_READS] = " ".join(f"{point}:{count}" for point, count in calls)
+        return kept
 
     def add_to(self, tx: AsyncTransaction, thread: str) -> None:
         """Record the links and reads in the transaction."""
@@ -109,6 +137,7 @@ class _PendingTask:
     """The graphs, among its own and the enclosing ones, that have not committed it yet."""
     reads: Reads = field(default_factory=dict)
     writes: list[int] = field(default_factory=list)
+    calls: list[StoreRead] = field(default_factory=list)
     caller: str = ""
     stored_under: str = ""
     """Once a subgraph has committed the reads: the key prefix of that commit."""
@@ -132,10 +161,11 @@ class StepInputs:
         namespace: str,
         rows: Iterable[tuple[str, StateResult, int]],
         caller: str = "",
+        call: StoreRead | None = None,
     ) -> None:
         """Record that a task used the store, and what it read: agents, records and search ranks.
 
-        `caller` is the outermost thread that waits for the task.
+        `caller` is the outermost thread that waits for the task, and `call` what got the records.
         """
         thread = task.graph.thread
         with self._lock:
@@ -150,6 +180,8 @@ class StepInputs:
                 pending.caller = caller
             for checkpoint_id in task.checkpoints.values():
                 self._mark_has_inputs(thread, checkpoint_id)
+            if call is not None and len(pending.calls) < CALLS_MAX:
+                pending.calls.append(call)
             reads, before = pending.reads, len(pending.reads)
             for agent_id, row, rank in rows:
                 # Keep one read more than a commit can hold, so that it is marked as truncated.
@@ -231,11 +263,13 @@ class StepInputs:
                 covered.append(pending.task)
                 inputs.reads |= pending.reads
                 inputs.writes += pending.writes
+                inputs.calls += pending.calls
                 inputs.caller = inputs.caller or pending.caller
                 inputs.links += filter(None, [pending.stored_under])
                 self._size -= len(pending.reads)
                 # The enclosing graphs link to this commit.
-                pending.reads, pending.writes, pending.stored_under = {}, [], prefix
+                pending.reads, pending.writes, pending.calls = {}, [], []
+                pending.stored_under = prefix
                 pending.graphs = {ns for ns in pending.graphs if len(ns) < len(graph.ns)}
                 if not pending.graphs:
                     del tasks[pending.task.id]

@@ -38,6 +38,7 @@ from statehouse.integrations.langgraph._saver.parts import Parts
 from statehouse.integrations.langgraph._saver.recording.recorder import CommitRecorder, RecordingRun
 from statehouse.integrations.langgraph._saver.records import Codec
 from statehouse.integrations.langgraph._saver.tagging import labels_of, no_tag
+from statehouse.integrations.langgraph._saver.unstored import unstored_names
 from statehouse.integrations.langgraph._saver.users import run_users
 from statehouse.integrations.langgraph._saver.writing import reasons, writer
 from statehouse.integrations.langgraph._saver.writing.attempt import Put
@@ -132,7 +133,8 @@ async def put_task_writes(
     checkpoint_id = config["configurable"]["checkpoint_id"]
     _check_writable(parts, graph, checkpoint_id)
     inputs = steps.task_inputs(graph, checkpoint_id, task_id)
-    packed = pack_writes(codec, graph.task_writes(checkpoint_id, task_id), writes, task_path)
+    prefix = graph.task_writes(checkpoint_id, task_id)
+    packed = pack_writes(codec, prefix, writes, task_path, unstored_names(config))
     if not packed:
         return
     reason = reasons.of_writes(writes, task_path)
@@ -176,13 +178,15 @@ async def put_task_writes(
         await _save_head(client, parts.head_file, tx)
 
 
-def pack_writes(codec: Codec, prefix: str, writes: Any, task_path: str) -> Sequence[Packed]:
+def pack_writes(
+    codec: Codec, prefix: str, writes: Any, task_path: str, unstored: Sequence[str] = ()
+) -> Sequence[Packed]:
     """Pack a task's pairs of channel and value, for the keys with a prefix."""
     numbered = [
         (WRITES_IDX_MAP.get(channel, idx), channel, _storable(channel, value))
         for idx, (channel, value) in enumerate(writes)
     ]
-    return writer.pack_writes(codec, prefix, numbered, task_path)
+    return writer.pack_writes(codec, prefix, numbered, task_path, unstored)
 
 
 def _check_writable(parts: Parts, graph: GraphKeys, checkpoint_id: str | None) -> None:

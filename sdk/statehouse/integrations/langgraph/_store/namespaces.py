@@ -11,6 +11,7 @@ from langgraph.store.base import ListNamespacesOp
 
 from statehouse import AsyncStatehouse, Scan
 from statehouse._toolkit.selecting import list_paths
+from statehouse._toolkit.views import pinned_view
 from statehouse._values.names import is_shortened
 from statehouse.integrations.langgraph._store.filters import matches
 from statehouse.integrations.langgraph._store.items import StoredItem
@@ -29,11 +30,13 @@ _DELIMITER: Final = ":"
 _PAGE_MAX: Final = 1000
 
 
-async def list_namespaces(client: AsyncStatehouse, op: ListNamespacesOp) -> list[Namespace]:
-    """Return a page of the namespaces that have items."""
+async def list_namespaces(
+    client: AsyncStatehouse, op: ListNamespacesOp
+) -> tuple[list[Namespace], int]:
+    """Return a page of the namespaces that have items, and its point."""
     listing = _Listing(client, op)
     await listing.read()
-    return sorted(listing.found, key=_rank)[op.offset : op.offset + op.limit]
+    return sorted(listing.found, key=_rank)[op.offset : op.offset + op.limit], listing.served_at
 
 
 class _Listing:
@@ -45,13 +48,16 @@ class _Listing:
         self._count: int = op.offset + op.limit
         self._scope = _literal_prefix(op)
         self.found: set[Namespace] = set()
+        self.served_at = 0
 
     async def read(self) -> None:
         """Add at least those namespaces that can be on the page."""
         keys = keys_of(self._scope)
         after, limit = None, min(self._count + 1, _PAGE_MAX)
         while True:
-            paths, has_more = await list_paths(self._client, keys, _DELIMITER, after, limit)
+            page = await list_paths(self._client, keys, _DELIMITER, after, limit)
+            paths, has_more, self.served_at = page
+            self._client = pinned_view(self._client, self.served_at)
             namespaces = [await self._add(agent_id, path) for agent_id, path in paths]
             if not has_more:
                 return

@@ -32,6 +32,7 @@ from statehouse.integrations._base.clients import ClientOrUrl, Clients
 from statehouse.integrations.langgraph._format.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph._runtime.compat import validate_op_namespace
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep, Tracker
+from statehouse.integrations.langgraph._runtime.step_inputs import StoreRead
 from statehouse.integrations.langgraph._store import backfill, reader, search
 from statehouse.integrations.langgraph._store import writer as store_writer
 from statehouse.integrations.langgraph._store.index import StoreIndex
@@ -49,6 +50,8 @@ class _OpResult(NamedTuple):
     result: Any
     hits: list[StoredItem]
     """The items in the result."""
+    served_at: int = 0
+    """The point of a read, if it had a single one."""
 
 
 class StatehouseStore(SqlReplacement, BaseStore):
@@ -182,7 +185,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
             raise InvalidRequestError("this store has no index=; nothing was written")
         op = SearchOp(namespace_prefix, limit=sys.maxsize)
         validate_op_namespace(op)
-        items = await reader.newest(client, op)
+        items, _ = await reader.newest(client, op)
         return await backfill.backfill(client, self._index, items, on_progress, is_blocking)
 
     async def _batch(
@@ -206,7 +209,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
         else:
             op_results = [await self._read_coalesced(client, ops[0])]
         step = await (step_of or self._tracker.calling_step)(client)
-        for op, (items, result, hits) in zip(ops, op_results, strict=True):
+        for op, (items, result, hits, served_at) in zip(ops, op_results, strict=True):
             results.append(result)
             if isinstance(op, PutOp):
                 changes.append(store_writer.change_of(op, items[0]))
@@ -216,7 +219,8 @@ class StatehouseStore(SqlReplacement, BaseStore):
                 (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else hits)
             )
             is_ranked = isinstance(op, SearchOp) and reader.has_query(op)
-            step.read(rows, first_rank=max(op.offset, 0) + 1 if is_ranked else 0)
+            call = StoreRead(served_at, len(result if isinstance(result, list) else hits))
+            step.read(call, rows, first_rank=max(op.offset, 0) + 1 if is_ranked else 0)
             if hits and op.refresh_ttl:
                 to_refresh += hits
         if self._index is None:
@@ -243,8 +247,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
             if isinstance(op, PutOp):
                 op_results.append(_OpResult(items, None, []))
             else:
-                candidates = [item for item in items if item.row.exists]
-                op_results.append(_OpResult(items, *await self._read(client, op, candidates)))
+                op_results.append(_OpResult(items, *await self._read(client, op, items)))
         return op_results
 
     async def _read_admitted(self, client: AsyncStatehouse, ops: list[Any]) -> list[_OpResult]:
@@ -266,20 +269,24 @@ class StatehouseStore(SqlReplacement, BaseStore):
         return op_result._replace(result=copy_result(op_result.result))
 
     async def _read(
-        self, client: AsyncStatehouse, op: Any, candidates: list[StoredItem]
-    ) -> tuple[Any, list[StoredItem]]:
-        """Return the result of a read, and the items in it."""
+        self, client: AsyncStatehouse, op: Any, named: list[StoredItem]
+    ) -> tuple[Any, list[StoredItem], int]:
+        """Return the result of a read, the items in it, and its point."""
         if isinstance(op, GetOp):
-            return (candidates[0].as_item(Item) if candidates else None), candidates
+            row = named[0].row
+            if row.exists:
+                return named[0].as_item(Item), named, row.served_at
+            return None, [], row.served_at
         if isinstance(op, SearchOp) and reader.has_query(op):
-            matches = await search.search(client, op, self._index)
+            matches, served_at = await search.search(client, op, self._index)
             results = [item.as_item(SearchItem, score=score) for item, score in matches]
-            return results, [match.item for match in matches]
+            return results, [match.item for match in matches], served_at
         if isinstance(op, SearchOp):
-            items = await reader.newest(client, op)
-            return [item.as_item(SearchItem) for item in items], items
+            items, served_at = await reader.newest(client, op)
+            return [item.as_item(SearchItem) for item in items], items, served_at
         if isinstance(op, ListNamespacesOp):
-            return await list_namespaces(client, op), []
+            namespaces, served_at = await list_namespaces(client, op)
+            return namespaces, [], served_at
         raise InvalidRequestError(f"Unknown operation type: {type(op)}; nothing was written")
 
 

@@ -7,7 +7,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._toolkit.batching import to_bytes
 from statehouse._toolkit.cluster import location_of
 from statehouse._toolkit.transactions import write_encoded
-from statehouse.integrations.langgraph._format.layout import OWNERSHIP, GraphKeys, Packed
+from statehouse.integrations.langgraph._format.layout import OWNERSHIP, UNSTORED, GraphKeys, Packed
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS, Inputs
 from statehouse.integrations.langgraph._saver.checkpoint import GraphState
 from statehouse.integrations.langgraph._saver.records import Codec, pack_records
@@ -94,23 +94,26 @@ async def put_writes(
     return tx
 
 
-def pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:
+def pack_writes(
+    codec: Codec, prefix: str, writes: Sequence[Any], path: str, unstored: Sequence[str] = ()
+) -> list[Packed]:
     """Pack a task's writes into one record, except errors and interrupts, which may change.
 
     `prefix` is the task's key prefix. Each write is an (index, channel, value) tuple.
     The key contains the number of writes, because a task may add some and store them all again.
     """
     packed, index, parts = [], [], []
+    header = {"path": path, UNSTORED: unstored} if unstored else {"path": path}
     for number, channel, value in writes:
         if number < 0:
-            packed.append(codec.pack(f"{prefix}{number}", value, channel=channel, path=path))
+            packed.append(codec.pack(f"{prefix}{number}", value, channel=channel, **header))
             continue
         kind, data = codec.serde.dumps_typed(value)
         index.append([number, channel, kind, len(data)])
         parts.append(data)
     if index:
         data = b"".join([to_bytes(index), b"\n", *parts])
-        packed.append(Packed(f"{prefix}+{len(index):08}", {"path": path}, data))
+        packed.append(Packed(f"{prefix}+{len(index):08}", header, data))
     return packed
 
 
