@@ -14,6 +14,7 @@ from statehouse._client.calls.selection import Name, Row
 from statehouse._client.wire import requests
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse.models.history import ReadOptions
+from statehouse.models.state import At
 
 
 class Keys(NamedTuple):
@@ -35,10 +36,15 @@ class Rows(list[Row]):
 
 
 async def newest_rows(
-    client: AsyncStatehouse, keys: Keys, filter: Filter, offset: int, limit: int
+    client: AsyncStatehouse,
+    keys: Keys,
+    filter: Filter,
+    offset: int,
+    limit: int,
+    at: At | None = None,
 ) -> Rows:
     """Return a page of the records that a filter selects, the most recently updated first."""
-    request = _selection(client, keys, only_items=keys.only_items, newest=True)
+    request = _selection(client, keys, at, only_items=keys.only_items, newest=True)
     page = requests.checked_number(offset, "offset"), requests.checked_number(limit, "limit")
     rows = Rows(await session_of(client).run(selection.rows, request, filter, *page))
     rows.served_at = selection.served_at(request)
@@ -82,8 +88,10 @@ async def count_records(client: AsyncStatehouse, wanted: dict[str, Any]) -> quer
     return await session_of(client).run(querying.count, query)
 
 
-def _selection(client: AsyncStatehouse, keys: Keys, **fields: Any) -> state.ScanRequest:
-    scan = scope_of(client).request(state.ScanRequest, prefix=keys.prefix, at=None)
+def _selection(
+    client: AsyncStatehouse, keys: Keys, at: At | None = None, **fields: Any
+) -> state.ScanRequest:
+    scan = scope_of(client).request(state.ScanRequest, prefix=keys.prefix, at=at)
     return selection.selecting(scan, keys.agent_id, is_agent_prefix=keys.is_agent_prefix, **fields)
 
 

@@ -57,22 +57,25 @@ async def newest(
     client: AsyncStatehouse, agent_id: str, prefix: str, limit: int, at: At | None
 ) -> list[StateResult]:
     """Return the last written facts whose names have a prefix."""
-    if prefix or at is not None:
-        client = await client.as_of(at, agent_id)
 
-    async def newest_among(key_prefix: str, filter: Filter) -> list[StateResult]:
+    async def newest_among(
+        key_prefix: str, filter: Filter, at: At | None
+    ) -> tuple[list[StateResult], int]:
+        """Return enough facts, and the commit that was read."""
         count = limit
         while True:
-            rows = await newest_rows(client, Keys(agent_id, key_prefix), filter, 0, count)
+            rows = await newest_rows(client, Keys(agent_id, key_prefix), filter, 0, count, at)
             facts = _last_writes([row.record for row in rows], prefix)
             if len(facts) >= limit or len(rows) < count:
-                return facts
+                return facts[:limit], rows.served_at
             count *= _GROWTH_FACTOR
 
-    facts = await newest_among(fit_prefix(prefix), Filter())
-    if prefix:  # So far, these are only the facts that their keys name.
-        facts += await newest_among(FACT_PREFIX, Filter(_name_range(prefix)))
-    return _last_writes(facts, prefix)[:limit]
+    facts, served_at = await newest_among(fit_prefix(prefix), Filter(), at)
+    if not prefix:
+        return facts
+    # So far, these are only the facts that their keys name.
+    others, _ = await newest_among(FACT_PREFIX, Filter(_name_range(prefix)), served_at)
+    return _last_writes(facts + others, prefix)[:limit]
 
 
 def _last_writes(rows: list[StateResult], prefix: str) -> list[StateResult]:

@@ -105,11 +105,15 @@ def test_more_names_than_fit_in_one_condition_are_all_found(statehouse):
 def test_the_newest_facts_are_found_behind_other_keys(statehouse):
     async def use(client):
         memory = Memory(client, "memory")
+        assert await memory.recall(prefix="a") == []
         for name in ("a", "b"):
             await memory.remember(name, 1)
+        await client.labels.set("memory", "then")
         for number in range(10):
             await client.put("memory", f"entity/{number:032x}", "no fact")
         assert [fact["key"] for fact in await memory.recall(limit=2)] == ["b", "a"]
         assert await memory.recall(limit=0) == []
+        await memory.remember("a", 2)
+        assert [fact["value"] for fact in await memory.recall(prefix="a", at="then")] == [1]
 
     with_client(use)
