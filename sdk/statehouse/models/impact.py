@@ -10,7 +10,7 @@ Reader = TypeVar("Reader")
 
 @dataclass(frozen=True, slots=True)
 class Impact(Model, Generic[Reader]):
-    """One page of the commits that read a version of a key.
+    """The commits that read a version of a key: all of them, or one page if you pass a limit.
 
     Attributes:
         namespace: The agent's namespace.

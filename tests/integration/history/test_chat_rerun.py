@@ -70,6 +70,8 @@ def test_added_and_dropped_messages_differ_and_nothing_is_committed(client):
 
     (committing,) = chat.rerun(commits, lambda step, _: (step.append(message), step.commit()))
     (foreign,) = Chat("other", client).rerun(commits, lambda step, _: step.append(message))
+    (appending,) = chat.rerun(commits, lambda *_: chat.append(message))
+    assert "tried to write to chat/c" in str(appending.error)
     assert isinstance(committing.error, RerunError)
     assert isinstance(foreign.error, RerunError)
     assert chat.messages() == [message]

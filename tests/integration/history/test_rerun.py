@@ -92,7 +92,7 @@ def decide_claim(client, tx, number, meanwhile=lambda: None, quote=None):
     if number & 8:
         seen.append([hit.key for hit in tx.search("notes", f"rare{number}")])
     if number & 16:
-        seen.append(client.effect(name, "run", "quote", quote))
+        seen.append(client.effect(name, "run", "quote", quote, arguments=number))
     meanwhile()
     if number % 5:  # The others are refusals, which write nothing.
         tx.put(name, "decision", repr(seen), ttl=3600 if number & 1 else None)
@@ -417,7 +417,7 @@ def test_a_longer_page_than_the_recorded_one_is_listed(client):
         assert (len(run.result), run.unrecorded) == (limit, unrecorded)
 
 
-def test_a_search_past_an_erased_record_needs_its_recorded_hits(client):
+def test_a_search_past_an_erased_record_is_approximate(client):
     def search(tx, word="hail"):
         return [hit.key for hit in tx.search("memory", word)]
 
@@ -428,7 +428,31 @@ def test_a_search_past_an_erased_record_needs_its_recorded_hits(client):
 
     run = rerun(client, decided, search)
     assert (run.result, run.approximate) == (["hail"], ("memory/*",))
-    assert_refused(rerun(client, decided, partial(search, word="fraud")), "fraud was erased")
+    run = rerun(client, decided, partial(search, word="fraud"))
+    assert (run.result, run.approximate) == ([], ("memory/*",))
+
+
+def test_an_erasure_that_reorders_hits_leaves_the_other_decisions_unchanged(client):
+    def search(tx, title):
+        return [hit.key for hit in tx.search("precedents", title, limit=3)]
+
+    chance, log = random.Random(1), {}
+    texts = [" ".join(chance.sample(WORDS, chance.randint(1, 4))) for _ in range(50)]
+    commit(client, lambda tx: [tx.put("precedents", str(n), texts[n]) for n in range(30)])
+    for title in texts[30:]:
+        with client.begin_transaction(run_id=title) as tx:
+            hits = search(tx, title)
+        log[tx.commit_ts] = title, hits
+    client.erase("precedents", key="7", timeout=0)
+
+    runs = client.rerun(log, lambda tx, event: search(tx, event.metadata.run_id))
+    reordered = 0
+    for run, (title, hits) in zip(runs, log.values(), strict=True):
+        assert run.is_lost == ("7" in hits)
+        if not run.is_lost:
+            assert (run.result, run.approximate) == (hits, ("precedents/*",))
+            reordered += hits != [hit.key for hit in client.search("precedents", title, limit=3)]
+    assert reordered
 
 
 def test_a_search_with_conditions_is_repeated_in_the_past(client):
@@ -493,6 +517,9 @@ def test_bad_arguments_are_rejected(client):
     for commits, replace in ((7, None), (["7"], None), ([1], {"limit": 1}), ([1], [1])):
         with pytest.raises(InvalidRequestError):
             client.rerun(commits, len, replace=replace)
+    for name, value in (("live", "model"), ("live", [1]), ("concurrency", 0), ("concurrency", "2")):
+        with pytest.raises(InvalidRequestError, match=name):
+            client.rerun([1], len, **{name: value})
 
 
 @pytest.mark.parametrize("is_changed", [False, True])

@@ -31,6 +31,8 @@ from statehouse._client.calls import (
     leases,
 )
 from statehouse._client.calls.effect_writes import Attempt, EffectWriter
+from statehouse._client.calls.past import current_past
+from statehouse._client.calls.past_effects import PastEffect
 from statehouse._client.calls.scope import Scope
 from statehouse._client.wire import requests
 from statehouse._values import callbacks, codec, converter, effect_values
@@ -93,6 +95,10 @@ class EffectRunner:
             recorded = await self._session.run(
                 effect_records.reconstruct, self._agent, effect, record
             )
+        if (past := current_past()) is not None:
+            again = PastEffect(past, effect, typed_arguments)
+            recorded = again.replayed(recorded) or await self._run_live(again, action, failures)
+            return effect_outcomes.outcome_of(recorded, result_type, recorded.result)
         if recorded is not None and recorded.has_ended:
             effect_outcomes.check_arguments(recorded, effect, typed_arguments)
             return effect_outcomes.outcome_of(recorded, result_type, recorded.result)
@@ -125,6 +131,20 @@ class EffectRunner:
                 await _release(lease)
             raise
         return effect_outcomes.outcome_of(outcome, result_type, result)
+
+    async def _run_live(
+        self, effect: PastEffect, action: Action, failures: tuple[type[Exception], ...]
+    ) -> Effect:
+        """Call an action for a rerun, without a lease, and store nothing."""
+        call = effect.begin()._bind(action)
+        try:
+            result = await self._session.outcome_of(call())
+        except failures as error:
+            raise effect_outcomes.failed_error(effect.failed(error)) from error
+        except BaseException as error:
+            effect.interrupted(error)
+            raise
+        return effect.completed(callbacks.checked_result(result, "action"))
 
     async def _clean_up(self, effect: Effect, attempt: Attempt, lease: AsyncLease) -> None:
         """Finish an abandoned attempt. The release is last, so that no waiter sees it half done."""

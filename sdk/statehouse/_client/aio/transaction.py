@@ -41,9 +41,6 @@ class AsyncTransaction(BaseTransaction):
         ```
     """
 
-    _is_applications = False
-    """Whether the application's code runs in its block, and may read through the client."""
-
     def __init__(
         self,
         session: AsyncRunner,

@@ -6,7 +6,6 @@ from __future__ import annotations
 import math
 import os
 import time
-import warnings
 from collections.abc import (
     Callable,
     Generator,
@@ -61,14 +60,15 @@ from statehouse._client.calls import (
 )
 from statehouse._client.calls.attachments import Attacher, touch
 from statehouse._client.calls.backfill import BackfillJob
+from statehouse._client.calls.backtest import Backtest, batches, warn_of_unread
 from statehouse._client.calls.effect_writes import attribution
+from statehouse._client.calls.overlap import Overlap
 from statehouse._client.calls.past import BoundSession, Past
-from statehouse._client.calls.rerun import Backtest
+from statehouse._client.calls.rerun import Decisions, Replacements
 from statehouse._client.calls.scope import Scope
 from statehouse._client.calls.search import search
 from statehouse._client.calls.search_filter import where_function
 from statehouse._client.calls.transactions import outside_reads, reading, slips
-from statehouse._client.session import diversion
 from statehouse._client.session.drivers import BlockingSession, open_session
 from statehouse._client.session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._client.session.watches import Watch
@@ -1631,21 +1631,28 @@ class Statehouse:
         commits: Iterable[int | ReplayEvent],
         fn: Callable[[Transaction, ReplayEvent], Any],
         *,
-        replace: Mapping[tuple[str, str], Any] | None = None,
+        replace: Replacements | None = None,
+        live: Iterable[str] = (),
+        concurrency: int = 1,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[Rerun]:
         """Run a transaction's function on what past commits saw, and commit nothing.
 
         While `fn` runs, every client in its thread and tasks reads that past, returns the recorded
         results of effects, and refuses to write, take a lease or start an effect. Each run is
-        independent: it does not see what another would have written.
+        independent: it does not see what another would have written. Its transaction has the
+        namespace of the original, and so should any client that `fn` uses.
 
         Args:
             commits: Their commit_ts numbers, or events such as those of `replay` and `impact`.
             fn: A function that takes a transaction, and the commit's event. The event's
                 `metadata` and `operations` say which decision this is.
-            replace: Values to read instead, by agent and key. `ABSENT` hides a key. One that no
-                run reads gives a warning.
+            replace: Values to read instead, by `(agent_id, key)` in this client's namespace, or by
+                `(namespace, agent_id, key)`. Each keeps the version and the time of the value that
+                it replaces. `ABSENT` hides a key. One that no run reads gives a warning.
+            live: The names of effects that are safe to repeat, such as a model's call. Such an
+                effect runs unless it has a record with the same `arguments`, and is not stored.
+            concurrency: How many runs may overlap. Above 1, each runs in another thread.
             progress: Called with the number of commits done and the total.
 
         Returns:
@@ -1664,40 +1671,44 @@ class Statehouse:
             ```
         """
         callbacks.check_function(fn, "fn", is_awaited=not self._session.is_blocking)
-        callbacks.check_function(progress, "progress")
-        backtest, done = Backtest(self._scope, commits, replace), 0
-        for batch in backtest.batches():
-            pasts = self._session.run(backtest.load, batch)
-            done += len(batch) - len(pasts)
-            for past in pasts:
-                self._rerun_one(backtest, past, fn)
-                done += 1
-                if progress is not None:
-                    progress(done, len(backtest.reruns))
-            if progress is not None and not pasts:
-                progress(done, len(backtest.reruns))
-        for name in backtest.unused_replacements():
-            warnings.warn(f"no run has read the replaced key {name}", stacklevel=2)
-        return backtest.results()
+        backtest = Backtest(self._scope, live, concurrency, progress)
+        decisions = Decisions(backtest, commits, replace)
+        with Overlap(backtest) as runs:
+            for batch in batches(decisions.commits):
+                for past in self._session.run(decisions.load, batch):
+                    runs.start(self._rerun_commit, decisions, past, fn)
+        warn_of_unread(decisions.unused_replacements(), stacklevel=2)
+        return decisions.results()
 
-    def _rerun_one(
+    def _rerun_commit(
         self,
-        backtest: Backtest,
+        decisions: Decisions,
         past: Past,
         fn: Callable[[Transaction, ReplayEvent], Any],
     ) -> None:
-        tx = Transaction(BoundSession(self._session, past), backtest.scope, None, None)
-        tx.txn_id, tx._read_at = past.event.txn_id, past.at
-        event = backtest.reruns[past.event.commit_ts].event
+        self._rerun_once(decisions, past, fn)
+        if past.namespace.evident:
+            self._rerun_once(decisions, past.in_evident_namespace(), fn)
+
+    def _rerun_once(
+        self,
+        decisions: Decisions,
+        past: Past,
+        fn: Callable[[Transaction, ReplayEvent], Any],
+    ) -> None:
+        scope = Scope(past.namespace.name)
+        tx = Transaction(BoundSession(self._session, past), scope, None, None)
+        tx.txn_id, tx._read_at, tx._past = past.event.txn_id, past.at, past
         result, error = None, None
         try:
             try:
-                with diversion.to(past):
-                    result = self._session.result_of(fn(tx, event))
-                callbacks.checked_result(result, "fn")
+                if past.failure is None:
+                    with past.active():
+                        result = self._session.result_of(fn(tx, past.decoded))
+                    callbacks.checked_result(result, "fn")
             except Exception as raised:
                 error = raised
-            self._session.run(backtest.finish, past, tx, result, error)
+            self._session.run(decisions.finish, past, tx, result, error)
         finally:
             tx._abort_on_error()
 
@@ -2046,7 +2057,7 @@ class Statehouse:
         *,
         last_version: int | None = None,
         also: Iterable[tuple[str, str, int]] = (),
-        limit: int | None = 100,
+        limit: int | None = None,
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
         **options: Unpack[ReadOptions],
@@ -2066,13 +2077,13 @@ class Statehouse:
             last_version: Also find the readers of the versions after `version`, up to this one.
             also: Also find the readers of these, in the same scan: at most 1,024 tuples of agent,
                 key and version. One that does not exist has no readers.
-            limit: The page size. None returns all readers.
+            limit: The page size. By default, it returns all readers.
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
             **options: `stale`; see `ReadOptions`.
 
         Returns:
-            One page of commits, oldest first. The `reads` of each hold only the matching reads.
+            The commits, oldest first. The `reads` of each hold only the matching reads.
 
         Raises:
             InvalidRequestError: `limit` is 0.

@@ -4,18 +4,34 @@ Only the calls named here are served. Any other is refused, whichever client mak
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from contextlib import AbstractContextManager, suppress
+from datetime import datetime
+from typing import Any, Final, cast
 
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._client.calls import cluster
-from statehouse._client.calls.past_reads import EFFECTS, PastReads, names_of
+from statehouse._client.calls.past_reads import (
+    EFFECTS,
+    Names,
+    PastReads,
+    Shared,
+    label_of,
+    names_of,
+)
 from statehouse._client.calls.past_search import PastSearch
 from statehouse._client.calls.search.search import Search
 from statehouse._client.session import diversion
 from statehouse._client.session.drivers import Arguments
 from statehouse._client.session.session import Session
+from statehouse._client.wire import decode
+from statehouse._shared.replicated import markers
+from statehouse.errors import UnavailableError
+from statehouse.models.diff import same
+from statehouse.models.events import ReplayEvent
+from statehouse.models.rerun import BaseRerun
 from statehouse.models.search import SearchHit
+from statehouse.models.state import StateResult
 
 _READS: Final = frozenset({"Get", "GetMany", "ListKeys", "Scan", "ReadMany"})
 _PLAIN_FIELDS: Final = frozenset(
@@ -29,12 +45,71 @@ _TIMELESS: Final = frozenset({"Status", "GetPart"})
 class Past(PastReads):
     """The world of one run of the function."""
 
+    def __init__(self, shared: Shared, event: state.Event) -> None:
+        super().__init__(shared, event)
+        self.decoded: ReplayEvent | Any = None
+        """The commit, or None if it cannot be read."""
+        self._given: set[tuple[Names, int, int]] = set()
+        """The records that the function has read: their names, version and commit_ts."""
+
+    def active(self) -> AbstractContextManager[None]:
+        """Answer the calls of every client in the block, and in the tasks that it starts."""
+        return diversion.to(self)
+
+    def report(self, rerun: BaseRerun, error: Exception | None) -> None:
+        """End the run, and record how exact it was. `error` is what the function raised."""
+        if isinstance(self.failure, UnavailableError):
+            raise self.failure  # Each further run would wait for its timeout too.
+        rerun.error, rerun.live = self.failure or error, tuple(self.live)
+        rerun.unrecorded, rerun.approximate = tuple(self.unrecorded), tuple(self.approximate)
+        # An error's traceback keeps the run alive.
+        self.fetched, self.versions, self._given = {}, {}, set()
+
+    def in_evident_namespace(self) -> "Past":
+        """Return a new past of the commit, in the namespace that this run has shown it to have."""
+        past = Past(self.shared, self.event)
+        past.decoded, past.namespace.name = self.decoded, self.namespace.evident
+        return past
+
+    def now(self) -> datetime:
+        """Return the time that the transaction noted, or else that of its commit."""
+        with suppress(ValueError):
+            return datetime.fromisoformat(self.event.metadata.extra.get(markers.NOW, ""))
+        self.note_unrecorded("now()")
+        return decode.datetime_of_us(self.event.committed_at_us)
+
+    def check_observed(self, names: Names, record: StateResult) -> None:
+        """Refuse a record from a cache or another thread, unless the run would have got it too."""
+        reads = self.recorded.get(names, [])
+        reads = [read for read in reads if read.observed] or reads
+        if names in self.shared.replaced and not self._fits_replacement(names, record):
+            problem = "which does not have the replaced value"
+        elif (names, record.version, record.commit_ts) in self._given:
+            return
+        elif not all(_is_version(record, read) for read in reads) or record.commit_ts > self.at:
+            problem = "which it did not see"
+        else:
+            self.shared.unused.discard(names)
+            if not reads:
+                self.note_unrecorded(label_of(names))
+            return
+        raise self.refuse(
+            f"the function observed version {record.version} of {label_of(names)}, {problem};"
+            " it may come from a cache, another thread or another namespace"
+        )
+
+    def _fits_replacement(self, names: Names, record: StateResult) -> bool:
+        # The function may have changed the value that it got.
+        if record.served_at == self.at and (names, record.version, record.commit_ts) in self._given:
+            return True
+        replaced = decode.result_of(self.shared.replaced[names], 0)
+        return replaced.exists == record.exists and same(replaced.value, record.value)
+
     def check(self, name: str, request: Any) -> None:
         """Refuse a call, unless its answer is the same as it was at the time."""
         if name in _WRITES:
             raise self.refuse(
-                "the function tried to write through a client, take a lease, or run an effect that"
-                " had no recorded result; nothing was done"
+                "the function tried to write through a client, or to take a lease; nothing was done"
             )
         point = 0
         if name in ("Lineage", "Resolve"):
@@ -48,6 +123,7 @@ class Past(PastReads):
         self, session: Session, name: str, request: Any, send: Callable[[Any], Awaitable[Any]]
     ) -> Any:
         """Answer a call. `send` makes a real one."""
+        self.check_running()
         if name not in _READS:
             if name == "Resolve" and not request.HasField("at"):
                 request.at.commit_ts = self.at
@@ -67,26 +143,42 @@ class Past(PastReads):
 
     async def search(self, session: Session, query: Search, at: Any) -> tuple[list[SearchHit], int]:
         """Answer a search."""
+        self.check_running()
         await self._check_cluster(session)
         point = (
             0
             if at is None or at == self.at == 0
             else self._checked_point(at if isinstance(at, int) else 0)
         )
-        return await PastSearch(self, session, query).hits(point), point or self.at
+        hits = await PastSearch(self, session, query).hits(point)
+        for hit in hits:
+            names = query.namespace, query.agent_id, hit.key
+            self._given.add((names, hit.record.version, hit.record.commit_ts))
+        return hits, point or self.at
+
+    async def _give_key(self, session: Session, names: Names, at: int) -> state.Record:
+        record = await self.key(session, names, at)
+        self._given.add((names, record.version, record.commit_ts))
+        return record
+
+    async def _give_range(self, session: Session, request: Any, at: int) -> list[state.Record]:
+        records = await self.range(session, request, at)
+        agent = request.namespace, request.agent_id
+        self._given.update(((*agent, row.key), row.version, row.commit_ts) for row in records)
+        return records
 
     async def _read(self, session: Session, name: str, request: Any, at: int) -> Any:
         served_at = at or self.at
         if name == "Get":
-            record = await self.key(session, names_of(request), at)
+            record = await self._give_key(session, names_of(request), at)
             return state.GetResponse(record=record, served_at=served_at)
         if name == "GetMany":
             agent = request.namespace, request.agent_id
-            records = [await self.key(session, (*agent, key), at) for key in request.keys]
+            records = [await self._give_key(session, (*agent, key), at) for key in request.keys]
             return state.GetManyResponse(records=records, served_at=served_at)
         if name == "ReadMany":
             return [await self._read_many(session, request, at)]
-        records = await self.range(session, request, at)
+        records = await self._give_range(session, request, at)
         if name == "Scan":
             return [state.ScanResponse(records=records, served_at=served_at)]
         return [state.ListKeysResponse(keys=[row.key for row in records], served_at=served_at)]
@@ -99,9 +191,9 @@ class Past(PastReads):
             point = self._point(query) or at
             response.points.append(point or self.at)
             if query.HasField("key"):
-                records = [await self.key(session, names_of(query), point)]
+                records = [await self._give_key(session, names_of(query), point)]
             else:
-                records = await self.range(session, query, point)
+                records = await self._give_range(session, query, point)
             for record in records:
                 response.results.add(query=index, record=record)
         return response
@@ -124,6 +216,17 @@ class Past(PastReads):
         if not 0 < commit_ts <= self.at:
             raise self.refuse("a read at a time, a label or a later commit is not supported")
         return commit_ts
+
+
+def current_past() -> Past | None:
+    """Return the past of the run that the current code belongs to, if any."""
+    return cast("Past | None", diversion.current.get())
+
+
+def _is_version(record: StateResult, read: state.Read) -> bool:
+    """A version's number alone repeats in other namespaces, and after an agent's removal."""
+    is_same_write = not record.exists or read.commit_ts in (0, record.commit_ts)
+    return record.version == read.version and is_same_write
 
 
 class BoundSession:

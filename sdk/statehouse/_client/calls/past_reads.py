@@ -6,23 +6,28 @@ and so have points of their own.
 """
 
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._client.calls.past_namespace import PastNamespace
 from statehouse._client.calls.search.search_index import MovingIndex
 from statehouse._client.session import diversion
 from statehouse._client.session.session import Session
 from statehouse._client.wire import requests
 from statehouse._shared.replicated import markers
 from statehouse.errors import PermissionDeniedError, RerunError, StatehouseError, TrimmedError
+from statehouse.models.effects import Effect
 from statehouse.models.events import TRUNCATED
 from statehouse.models.history import Head
 
 Names = tuple[str, str, str]
 """A namespace, an agent, and a key or a prefix."""
+
+Versions = dict[tuple[Names, int, int], state.Record]
+"""Records by their names, version and commit_ts."""
 
 EFFECTS: Final = "effects/"
 """An effect's outcome never changes, so it is an input even though no commit records the read."""
@@ -47,12 +52,15 @@ class Fetched:
 class Shared:
     """What the runs of one call have in common."""
 
-    def __init__(self, replaced: Mapping[Names, state.Record], verified: bool | Head) -> None:
-        self.replaced = replaced
-        self.unused = set(replaced)
+    def __init__(self, namespace: str, verified: bool | Head, live: frozenset[str]) -> None:
+        self.namespace = namespace
+        """That of the caller."""
+        self.live = live
+        """The names of the effects that may run."""
+        self.replaced: dict[Names, state.Record] = {}
+        self.unused: set[Names] = set()
+        self.has_ended = False
         self.cluster_id = ""
-        self.versions: dict[tuple[Names, int, int], state.Record] = {}
-        """What the current batch of commits read, by names, version and commit_ts."""
         self.last_commit_ts = 0
         """That of the current batch."""
         self.indexes: dict[Hashable, MovingIndex] = {}
@@ -85,17 +93,37 @@ class PastReads:
         self.recorded: dict[Names, list[state.Read]] = {}
         for read in event.reads:
             self.recorded.setdefault(names_of(read), []).append(read)
+        self.namespace = PastNamespace(event, shared.namespace)
+        self.versions: Versions = {}
+        """What its batch of commits read."""
         self.fetched: dict[Hashable, Fetched] = {}
         self.unrecorded: dict[str, None] = {}
         self.approximate: dict[str, None] = {}
+        self.live: dict[str, None] = {}
+        self.live_outcomes: dict[str, Effect] = {}
+        """By idempotency key."""
         self.failure: StatehouseError | None = None
         """It counts even if the function catches it, and carries on with a fallback."""
 
-    def refuse(self, problem: str) -> RerunError:
-        """Fail the run, and return the error to raise."""
-        error = refusal(self.event.commit_ts, problem)
+    def refuse(self, problem: str, *, is_lost: bool = False) -> RerunError:
+        """Fail the run, and return the error to raise. See `RerunError` for `is_lost`."""
+        error = RerunError(f"commit {self.event.commit_ts} cannot be rerun: {problem}")
+        error.is_lost = is_lost
         self.failure = self.failure or error
         return error
+
+    def check_running(self) -> None:
+        """Fail a run that has outlived its backtest, as after Ctrl-C."""
+        if self.shared.has_ended:
+            raise self.refuse("the backtest has ended")
+
+    def check_namespace(self, names: Names) -> None:
+        """Fail a run that uses an agent which the commit had in another namespace."""
+        if other := self.namespace.contradiction(*names[:2]):
+            raise self.refuse(
+                f"an earlier release did not record its namespace, and it used {names[1]} in"
+                f" {other}, not in {names[0]}"
+            )
 
     @contextmanager
     def real_calls(self) -> Iterator[None]:
@@ -104,7 +132,7 @@ class PastReads:
             with diversion.to(None):
                 yield
         except (TrimmedError, PermissionDeniedError) as error:
-            raise self.refuse(str(error)) from error
+            raise self.refuse(str(error), is_lost=isinstance(error, TrimmedError)) from error
         except StatehouseError as error:
             self.failure = self.failure or error
             raise
@@ -114,6 +142,10 @@ class PastReads:
         if TRUNCATED in self.event.metadata.extra:
             raise self.refuse(f"it had too many inputs to record, and {label} may be one of them")
         self.unrecorded[label] = None
+
+    def note_approximate(self, label: str) -> None:
+        """Note an answer that may differ from the original's."""
+        self.approximate[label] = None
 
     def keep(self, answer: Fetched) -> None:
         """Remember an answer for the rest of the run."""
@@ -134,12 +166,15 @@ class PastReads:
         """Answer the function's read of a key."""
         if at not in (0, self.at):
             return await self.stored(session, names, at)
-        if names in self.shared.replaced:
-            self.shared.unused.discard(names)
-            return self.shared.replaced[names]
         # The transaction's reads are preconditions, and those of a client are observations.
         is_validated = at == self.at
         reads = [read for read in self.recorded.get(names, ()) if read.observed != is_validated]
+        if not reads:
+            self.check_namespace(names)
+        if names in self.shared.replaced:
+            self.shared.unused.discard(names)
+            original = await self._original(session, names, reads)
+            return self._with_value(original, self.shared.replaced[names])
         if any(read.version != reads[0].version for read in reads):
             raise self.refuse(f"it saw several versions of {label_of(names)}, in an unknown order")
         if reads:
@@ -152,16 +187,56 @@ class PastReads:
             ):
                 self.note_unrecorded(label_of(names))
             return record
-        if not names[2].startswith(EFFECTS):
+        if names[2].startswith(EFFECTS):
+            await self._check_effects_namespace(session, names)
+        else:
             self.note_unrecorded(label_of(names))
         return await self.stored(session, names, self.at)
+
+    async def _check_effects_namespace(self, session: Session, names: Names) -> None:
+        """Refuse the record of another tenant, which the caller's own client would find."""
+        own = self.namespace.name
+        is_callers = names[0] == self.shared.namespace != own
+        if is_callers and (await self.stored(session, (own, *names[1:]), self.at)).exists:
+            raise self.refuse(
+                f"its effect {label_of(names)} is in the namespace {own}, not in {names[0]}; call"
+                " it through client.with_options(namespace=tx.namespace)"
+            )
+
+    async def _original(
+        self, session: Session, names: Names, reads: Sequence[state.Read]
+    ) -> state.Record:
+        """Return the record that is replaced. Its value is not needed, so it may be gone."""
+        at, known = self.at, state.Record(committed_at_us=self.event.committed_at_us)
+        if reads:
+            at, version, commit_ts = reads[0].read_at, reads[0].version, reads[0].commit_ts
+            if not version:
+                return state.Record()
+            if (record := self.versions.get((names, version, commit_ts))) is not None:
+                return record
+            known.version, known.commit_ts, known.exists = version, commit_ts, True
+        with self.real_calls(), suppress(TrimmedError, PermissionDeniedError):
+            (answer,) = await self.shared.fetch(session, [query_at(names, at)])
+            return known if answer.erased_key else answer.records[0]
+        return known
+
+    def _with_value(self, original: state.Record, replacement: state.Record) -> state.Record:
+        """Return a record with another value. One that had none is written just before the run."""
+        if not replacement.exists:
+            return replacement if original.exists else original
+        record = state.Record(version=original.version + 1, commit_ts=self.at)
+        record.committed_at_us = self.event.committed_at_us
+        if original.exists:
+            record.CopyFrom(original)
+        record.MergeFrom(replacement)
+        return record
 
     async def version(self, session: Session, read: state.Read) -> state.Record:
         """Return the version that a recorded read got."""
         if not read.version:
             return state.Record()
         names = names_of(read)
-        record = self.shared.versions.get((names, read.version, read.commit_ts))
+        record = self.versions.get((names, read.version, read.commit_ts))
         if record is None:
             record = await self.stored(session, names, read.read_at)
         if record.version != read.version:
@@ -172,7 +247,7 @@ class PastReads:
         """Return a key as it was at a point."""
         answer = await self.fetch(session, query_at(names, at))
         if answer.erased_key:
-            raise self.refuse(f"the value of {label_of(names)} was erased")
+            raise self.refuse(f"the value of {label_of(names)} was erased", is_lost=True)
         return answer.records[0]
 
     # -- Ranges
@@ -183,6 +258,7 @@ class PastReads:
         limit = page.limit if page.HasField("limit") else None
         if limit == 0:
             return []
+        self.check_namespace(names)
         is_now = at in (0, self.at)
         replaced = self.replaced_under(names) if is_now else {}
         # Each replaced key may hide a stored one.
@@ -190,10 +266,11 @@ class PastReads:
         if limit is not None:
             wider.limit = limit + len(replaced)
         answer = await self.fetch(session, query_at(names, at or self.at, wider))
-        records = _with_replaced(answer.records, replaced, page)[:limit]
+        records = self._with_replaced(answer.records, replaced, page)[:limit]
         last = records[-1].key if len(records) == limit else ""
         if answer.erased_key and not (last and _follows(answer.erased_key, last, page)):
-            raise self.refuse(f"the value of {names[1]}/{answer.erased_key} was erased")
+            problem = f"the value of {names[1]}/{answer.erased_key} was erased"
+            raise self.refuse(problem, is_lost=True)
         if is_now and not (at == self.at and self._has_range(names, page, last)):
             self.note_unrecorded(f"{label_of(names)}*")
         return records
@@ -216,10 +293,17 @@ class PastReads:
         self.shared.unused.difference_update(found)
         return {names[2]: self.shared.replaced[names] for names in found}
 
-
-def refusal(commit_ts: int, problem: str) -> RerunError:
-    """Return the error of a run that cannot be exact."""
-    return RerunError(f"commit {commit_ts} cannot be rerun: {problem}")
+    def _with_replaced(
+        self, records: list[state.Record], replaced: Mapping[str, state.Record], page: state.Page
+    ) -> list[state.Record]:
+        if not replaced:
+            return records
+        by_key = {record.key: record for record in records}
+        for key, replacement in replaced.items():
+            original = by_key.pop(key, state.Record())
+            if replacement.exists and (not page.after or _follows(key, page.after, page)):
+                by_key[key] = self._with_value(original, replacement)
+        return [by_key[key] for key in sorted(by_key, reverse=page.reverse)]
 
 
 def names_of(row: Any) -> Names:
@@ -249,18 +333,6 @@ def identity_of(query: state.Query) -> Hashable:
     """Return all of a query but its limit."""
     what = query.key, query.prefix, query.page.after, query.page.reverse
     return query.namespace, query.agent_id, query.at.commit_ts, *what
-
-
-def _with_replaced(
-    records: list[state.Record], replaced: Mapping[str, state.Record], page: state.Page
-) -> list[state.Record]:
-    if not replaced:
-        return records
-    merged = [record for record in records if record.key not in replaced]
-    for key, record in replaced.items():
-        if record.exists and (not page.after or _follows(key, page.after, page)):
-            merged.append(record)
-    return sorted(merged, key=lambda record: record.key, reverse=page.reverse)
 
 
 def _follows(key: str, other: str, page: state.Page) -> bool:

@@ -5,6 +5,7 @@ added no hit leaves its point in the metadata, except before 0.17.0.
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -28,6 +29,8 @@ from statehouse.models.search import SearchHit
 
 _INDEXES_MAX: Final = 8
 """How many indexes a backtest keeps, to move them forward through history."""
+_SLIPPED_RANKS_MAX: Final = 100
+"""How far below the end of its page a recorded hit is looked for, after an erasure."""
 
 
 def erasure_probe(hit: state.Read) -> state.Query:
@@ -54,6 +57,7 @@ class PastSearch:
         past = self._past
         if at not in (0, past.at):
             return await self._hits_at(at)
+        past.check_namespace(self._names)
         if past.replaced_under(self._names):
             raise past.refuse(f"it searches {self._label}, which has a replaced value")
         for read in self._recorded:
@@ -115,10 +119,25 @@ class PastSearch:
         if not probe.erased_key:
             # An agent that was only later created as a fork shows its parent's past to a search.
             return hits if probe.records else []
-        if not is_as_recorded:
-            raise past.refuse(f"it searches {self._label}, where {probe.erased_key} was erased")
-        past.approximate[self._label] = None
-        return hits
+        past.note_approximate(self._label)
+        return hits if is_as_recorded else await self._in_recorded_order(hits, point)
+
+    async def _in_recorded_order(self, hits: list[SearchHit], point: int) -> list[SearchHit]:
+        """Return the recorded hits instead, if they are one search's, and this one finds them too.
+
+        An erasure shifts the weights of all words, so hits with similar scores change places.
+        """
+        recorded = [read for read in self._recorded if read.read_at == point]
+        recorded.sort(key=lambda read: read.rank)
+        is_one_page = [read.rank for read in recorded] == list(range(1, len(hits) + 1))
+        if not (hits and is_one_page) or point in self._marked:
+            return hits
+        longer = replace(self._query, limit=len(hits) + _SLIPPED_RANKS_MAX)
+        with self._past.real_calls():
+            candidates = await _search(self._past.shared, self._session, longer, point)
+        by_key = {hit.key: hit for hit in candidates}
+        found = [by_key[read.key] for read in recorded if read.key in by_key]
+        return found if len(found) == len(recorded) else hits
 
     def _is_as_recorded(self, hits: list[SearchHit]) -> bool:
         if not hits:
@@ -143,9 +162,12 @@ async def _search(
     moving = shared.indexes.pop(key, None)
     use_index = partial(_use_index, moving, shared.last_commit_ts) if moving else None
     hits, _ = await search.search(session, query, point, use_index)
-    shared.indexes[key] = moving or MovingIndex()
-    if len(shared.indexes) > _INDEXES_MAX:
-        del shared.indexes[next(iter(shared.indexes))]
+    if moving is None:
+        shared.indexes.setdefault(key, MovingIndex())
+    else:
+        shared.indexes[key] = moving
+    for oldest in list(shared.indexes)[:-_INDEXES_MAX]:
+        shared.indexes.pop(oldest, None)
     return hits
 
 

@@ -151,6 +151,7 @@ class Comparison:
 
     async def _add_new(self, operation: state.Operation) -> None:
         names = names_of(operation)
+        self._past.check_namespace(names)
         if operation.HasField("system_change"):
             if operation.system_change.HasField("update_attributes"):
                 await self._update_attributes(names, operation.system_change.update_attributes)

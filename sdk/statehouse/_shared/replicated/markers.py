@@ -28,6 +28,10 @@ STORE_READS: Final = PREFIX + "store_reads"
 RESTORED_AT: Final = PREFIX + "restored_at"
 """On a rollback or a revert that deletes a key again: the point that it restored. A merge looks
 there to tell an expiry from a deletion."""
+NAMESPACE: Final = PREFIX + "namespace"
+"""The namespace of a transaction that named another one too."""
+NOW: Final = PREFIX + "now"
+"""The time that `now` gave a transaction or a chat's step."""
 
 
 def points_in(extra: Mapping[str, str], name: str) -> list[int]:
@@ -57,5 +61,5 @@ def kept_entries(
 
 def without(extra: Mapping[str, str]) -> dict[str, str]:
     """Return `extra` as people should see it, without the entries that only code reads."""
-    hidden = KEEP, SEARCHED_AT, MESSAGES_AT, STORE_READS, RESTORED_AT
+    hidden = KEEP, SEARCHED_AT, MESSAGES_AT, STORE_READS, RESTORED_AT, NAMESPACE, NOW
     return {name: text for name, text in extra.items() if name not in hidden}

@@ -81,7 +81,7 @@ async def impact(
     key: str,
     version: int | None = None,
     *,
-    limit: int | None = 100,
+    limit: int | None = None,
     after: int = 0,
     progress: ScanProgress | None = None,
     with_repeats: bool = False,
@@ -97,14 +97,14 @@ async def impact(
         agent_id: The agent.
         key: The key.
         version: Defaults to the latest. 0 finds those who read that the key had no value.
-        limit: The page size. None returns all readers.
+        limit: The page size. By default, it returns all readers.
         after: The `next` of the previous page.
         progress: Called during the scan with the number of commits scanned and the total.
         with_repeats: Whether to include the versions directly before and after it that wrote the
             same value again. A reader's `read.version` says which one it read.
 
     Returns:
-        One page of readers, oldest first.
+        The readers, oldest first.
 
     Raises:
         InvalidRequestError: `limit` is 0.

@@ -3,11 +3,12 @@
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, Unpack
 
-from statehouse import StateResult
+from statehouse import AsyncTransaction, StateResult
+from statehouse._toolkit.reruns import Replacements
 from statehouse._values import callbacks
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.chat.log import ChatCommit, ChatPage, MessageLog, checked_id
-from statehouse.integrations.chat.rerun import rerun_steps
+from statehouse.integrations.chat.rerun import deciding, without_tags
 from statehouse.integrations.chat.step import BaseStep
 from statehouse.integrations.chat.step_reads import notes_caller
 from statehouse.models import ReplayEvent, Rerun, SearchHit
@@ -97,14 +98,24 @@ class AsyncChat(ClientOwner):
         commits: Iterable[int | ReplayEvent],
         fn: Callable[[AsyncChatStep, ReplayEvent], Awaitable[Any]],
         *,
-        replace: Mapping[tuple[str, str], Any] | None = None,
+        replace: Replacements | None = None,
+        live: Iterable[str] = (),
+        concurrency: int = 1,
         progress: Callable[[int, int], object] | None = None,
     ) -> list[Rerun]:
         """Run an async function on what past steps saw. See `Chat.rerun`."""
         callbacks.check_function(fn, "fn", is_awaited=True)
-        return await rerun_steps(
-            self._client, self.agent_id, self.step, commits, fn, replace, progress
+        chat = self._clients.namespace, self.agent_id
+
+        async def decide(tx: AsyncTransaction, event: ReplayEvent) -> Any:
+            step = self.step()
+            with deciding(step, chat, tx, event):
+                return await fn(step, event)
+
+        runs = await self._client.rerun(
+            commits, decide, replace=replace, live=live, concurrency=concurrency, progress=progress
         )
+        return [without_tags(run, chat) for run in runs]
 
     async def pop(self) -> Any:
         """Remove the last message, and return it or None. See `Chat.pop`."""

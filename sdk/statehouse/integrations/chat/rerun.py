@@ -1,10 +1,10 @@
 """Runs a chat's steps again, as transactions whose writes include the step's messages."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace as with_fields
-from typing import Any, TypeVar
 
-from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse import AsyncTransaction, Transaction
 from statehouse._toolkit.batching import encoded
 from statehouse._toolkit.reruns import ATTRIBUTES_KEY, refuse_rerun
 from statehouse._values.names import NAMES
@@ -13,33 +13,21 @@ from statehouse.integrations.chat.messages import StoredMessage
 from statehouse.integrations.chat.step import BaseStep
 from statehouse.models import Attached, Operation, ReplayEvent, Rerun
 
-Step = TypeVar("Step", bound=BaseStep)
 
+@contextmanager
+def deciding(
+    step: BaseStep, chat: tuple[str, str], tx: Transaction | AsyncTransaction, event: ReplayEvent
+) -> Iterator[None]:
+    """Run a step's block, and give its messages and writes to a rerun's transaction.
 
-async def rerun_steps(
-    client: AsyncStatehouse,
-    agent_id: str,
-    new_step: Callable[[], Step],
-    commits: Iterable[int | ReplayEvent],
-    fn: Callable[[Step, ReplayEvent], Awaitable[Any]],
-    replace: Mapping[tuple[str, str], Any] | None,
-    progress: Callable[[int, int], object] | None,
-) -> list[Rerun]:
-    """Implement `Chat.rerun`."""
-    chat = client.namespace, agent_id
-
-    async def decide(tx: AsyncTransaction, event: ReplayEvent) -> Any:
-        recorded = [row for row in event.operations if _is_message(row, chat)]
-        if not recorded:
-            raise refuse_rerun(f"it added no message to {chat[1]}")
-        step = new_step()
-        with step._uncommitted(tx) as messages:  # noqa: SLF001  # not for applications
-            result = await fn(step, event)
-        _put_messages(tx, messages, recorded, event.commit_ts)
-        return result
-
-    runs = await client.rerun(commits, decide, replace=replace, progress=progress)
-    return [run if run.error else _without_tags(run, chat) for run in runs]
+    `chat` is the chat's namespace and agent.
+    """
+    recorded = [row for row in event.operations if _is_message(row, chat)]
+    if not recorded:
+        raise refuse_rerun(f"it added no message to {chat[1]}")
+    with step._uncommitted(tx) as messages:  # noqa: SLF001  # not for applications
+        yield
+    _put_messages(tx, messages, recorded, event.commit_ts)
 
 
 def _is_message(operation: Operation, chat: tuple[str, str]) -> bool:
@@ -48,7 +36,10 @@ def _is_message(operation: Operation, chat: tuple[str, str]) -> bool:
 
 
 def _put_messages(
-    tx: AsyncTransaction, messages: list[StoredMessage], recorded: list[Operation], commit_ts: int
+    tx: Transaction | AsyncTransaction,
+    messages: list[StoredMessage],
+    recorded: list[Operation],
+    commit_ts: int,
 ) -> None:
     """Write messages to the keys of the recorded ones, in order, and the rest to new keys."""
     keys = [row.key for row in recorded]
@@ -60,8 +51,10 @@ def _put_messages(
         tx.put(recorded[0].agent_id, key, Attached(encoded(message.data)[0], attachment))
 
 
-def _without_tags(run: Rerun, chat: tuple[str, str]) -> Rerun:
+def without_tags(run: Rerun, chat: tuple[str, str]) -> Rerun:
     """Omit what the chat object stores about itself with each step."""
+    if run.error is not None:
+        return run
     diffs = []
     for diff in run.diffs:
         tags = (ATTRIBUTES_KEY, NAMES) if (diff.namespace, diff.agent_id) == chat else ()

@@ -331,7 +331,6 @@ class HistoryCache:
             first.key,
             first.version,
             also=[(item.agent_id, item.key, item.version) for item in later],
-            limit=None,
             progress=lambda done, total: self.progress("scanning commits", done, total),
         )
         result = await scan

@@ -25,6 +25,8 @@ class Provenance:
         self._size_bytes = 0
         self._points: dict[str, set[int]] = {}
         """The points of reads that no observation shows, by their entry of `extra`."""
+        self.entries: dict[str, str] = {}
+        """Other entries of `extra` that a rerun needs."""
 
     def __len__(self) -> int:
         return len(self._fields)
@@ -55,9 +57,9 @@ class Provenance:
     def fields(self, metadata: bytes | None) -> list[bytes]:
         """Return the fields of the request that commits with this encoded metadata."""
         fields = list(self._fields.values())
-        if self._points:
+        if self._points or self.entries:
             entries = {name: " ".join(map(str, sorted(at))) for name, at in self._points.items()}
-            points = state.Metadata(extra=entries).SerializeToString()
+            points = state.Metadata(extra=entries | self.entries).SerializeToString()
             # They must not fail a commit whose own metadata is close to the limit.
             if len(metadata or b"") + len(points) + _SPARE_BYTES <= limits.METADATA_BYTES_MAX:
                 fields.append(commits.field(commits.METADATA, points))

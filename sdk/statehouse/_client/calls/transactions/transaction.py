@@ -11,7 +11,7 @@ import random
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Protocol
 
 from statehouse_proto.v2 import state_pb2 as state
@@ -81,6 +81,16 @@ class Subscriber(Protocol):
         """Record that a commit moved the cursor."""
 
 
+class PastRun(Protocol):
+    """What a transaction needs from the rerun that it belongs to."""
+
+    def now(self) -> datetime:
+        """Return the time that the original noted."""
+
+    def check_observed(self, names: tuple[str, str, str], record: StateResult) -> None:
+        """Fail the run if it would not have been given this record."""
+
+
 class BaseTransaction(outside_reads.Block):
     """The part of a transaction that the blocking and the asyncio client share."""
 
@@ -114,6 +124,10 @@ class BaseTransaction(outside_reads.Block):
     _begins_under: HeldLease | None = None
     """The lease that it acquires, or under which it begins an attempt of an effect."""
     _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
+    _is_applications = False
+    """Whether the application's code runs in its block, and may read through the client."""
+    _past: PastRun | None = None
+    _now: datetime | None = None
 
     def __init__(
         self,
@@ -384,7 +398,7 @@ class BaseTransaction(outside_reads.Block):
             return
         if key == "" and unchanged_since is not None and version is None and not absent:
             since = requests.checked_number(unchanged_since, "unchanged_since")
-            namespace = self.namespace if namespace is None else namespace
+            namespace = self.namespace if namespace is None else self._named(namespace)
             self._require(commits.expects_agent_unchanged_since(namespace, agent_id, since))
             return
         address = self._address(agent_id, key, namespace)
@@ -446,7 +460,34 @@ class BaseTransaction(outside_reads.Block):
         address = self._address(agent_id, record.key, namespace)
         if type(rank) is not int or not 0 <= rank < 2**32:
             raise errors.InvalidRequestError(f"rank must be from 0 to 2**32 - 1, got {rank!r}")
+        if self._past is not None:
+            self._past.check_observed((namespace or self.namespace, agent_id, record.key), record)
         self._inputs().observe(address, record.version, record.served_at, rank)
+
+    def now(self) -> datetime:
+        """Return the time of this method's first call, by this machine's clock, in UTC.
+
+        The commit records it, so `rerun` gives a decision the same time again.
+
+        Raises:
+            TransactionError: The transaction has ended, or its outcome is unknown.
+
+        Example:
+            ```python
+            async with client.begin_transaction() as tx:
+                tx.put("clerk", "decision", {"verdict": "approved", "at": tx.now()})
+            ```
+        """
+        if self._now is not None:
+            return self._now
+        if self._past is not None:
+            return self._note_time(self._past.now())
+        return self._note_time(datetime.now(UTC))  # noqa: TID251  # only the application uses it
+
+    def _note_time(self, now: datetime) -> datetime:
+        self._inputs().entries[markers.NOW] = now.isoformat()
+        self._now = now
+        return now
 
     def link(self, agent_id: str, prefix: str, *, namespace: str | None = None) -> None:
         """Record every commit that writes under a key prefix, even a later one, as a cause.
@@ -469,6 +510,7 @@ class BaseTransaction(outside_reads.Block):
         self, agent: outside_reads.Agent, hits: Sequence[SearchHit], read_at: int
     ) -> None:
         """Record the hits of a search. If that adds no input, record its point instead."""
+        self._named(agent[0])
         inputs = self._inputs()
         count = len(inputs)
         for rank, hit in enumerate(hits, 1):
@@ -746,11 +788,17 @@ class BaseTransaction(outside_reads.Block):
 
     def _address(self, agent_id: str, key: str, namespace: str | None) -> KeyAddress:
         return commits.key_address(
-            self.namespace if namespace is None else namespace, agent_id, key
+            self.namespace if namespace is None else self._named(namespace), agent_id, key
         )
 
+    def _named(self, namespace: str) -> str:
+        """Return a namespace that a call names. If it is another, a rerun must be told its own."""
+        if namespace != self.namespace and self._is_applications:
+            self._inputs().entries[markers.NAMESPACE] = self.namespace
+        return namespace
+
     def _request(self, kind: type[Any], namespace: str | None, **fields: Any) -> Any:
-        namespace = self.namespace if namespace is None else namespace
+        namespace = self.namespace if namespace is None else self._named(namespace)
         return requests.build(kind, namespace=namespace, **fields)
 
     def _buffer(
@@ -871,7 +919,7 @@ class BaseTransaction(outside_reads.Block):
     ) -> None:
         """Fail the commit if a key in a range was written after commit_ts `served_at`."""
         key_range = state.KeyRange(
-            namespace=requests.checked_name(namespace, "namespace"),
+            namespace=requests.checked_name(self._named(namespace), "namespace"),
             agent_id=requests.checked_name(agent_id, "agent_id"),
             prefix=requests.checked_name(prefix, "prefix", empty=True),
             after=after,
