@@ -4,8 +4,9 @@ A search handles a page as a few lists, which costs a fraction of handling each 
 storage/pages.py for how they are read, and storage/page_pool.py for how they are kept.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -15,7 +16,8 @@ from statehouse_server.core.model import Record
 
 _ROW_OVERHEAD_BYTES: Final = 400
 """The measured memory of a row's objects, apart from their contents."""
-_PAGE_OVERHEAD_BYTES: Final = 2500
+_PAGE_OVERHEAD_BYTES: Final = 1000
+NEW_ROW: Final = -1
 _DERIVED_MAX: Final = 12
 """Columns and indexes of one page. The oldest makes room for a new one."""
 
@@ -80,10 +82,21 @@ class Column(NamedTuple):
     """Estimates the memory of the values."""
 
 
+class Index(Protocol):
+    """Something that is derived from all rows of a page, and can be mended after a write."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def carried_over(self, origins: list[int]) -> "Index":
+        """Returns it for a page whose rows had these indexes; NEW_ROW for one that was written."""
+
+
 class _Derived(NamedTuple):
     value: Any
     size_bytes: int
-    column: Column | None
+    column: Column | None = None
+    is_index: bool = False
 
 
 class Page:
@@ -105,7 +118,7 @@ class Page:
         values: list[Any] | None = self.recall(column.name)
         if values is None:
             values = column.derive(self.rows)
-            self.remember(column.name, values, column.size_bytes(self.rows, values), column)
+            self._keep_column(column, values)
         return values
 
     def recall(self, name: Hashable) -> Any:
@@ -113,36 +126,54 @@ class Page:
         derived = self._derived.get(name)
         return None if derived is None else derived.value
 
-    def remember(
-        self, name: Hashable, value: Any, size_bytes: int, column: Column | None = None
-    ) -> None:
-        """Keeps something that was derived from these rows, for as long as the page is kept."""
+    def remember(self, name: Hashable, value: Any, size_bytes: int) -> None:
+        """Keeps something that was derived from these rows, until one of them is replaced."""
+        self._keep(name, _Derived(value, size_bytes))
+
+    def remember_index(self, name: Hashable, index: Index) -> None:
+        self._keep(name, _Derived(index, index.size_bytes, is_index=True))
+
+    def _keep_column(self, column: Column, values: list[Any]) -> None:
+        self._keep(column.name, _Derived(values, column.size_bytes(self.rows, values), column))
+
+    def _keep(self, name: Hashable, derived: _Derived) -> None:
         if name in self._derived:
-            return
-        if len(self._derived) == _DERIVED_MAX:
+            self.size_bytes -= self._derived.pop(name).size_bytes
+        elif len(self._derived) == _DERIVED_MAX:
             self.size_bytes -= self._derived.pop(next(iter(self._derived))).size_bytes
-        self._derived[name] = _Derived(value, size_bytes, column)
-        self.size_bytes += size_bytes
+        self._derived[name] = derived
+        self.size_bytes += derived.size_bytes
 
     def replaced(self, changes: Mapping[bytes, PageRow | None]) -> "Page":
         """Returns a page with these rows instead, by row key; None deletes one.
 
-        It takes over the columns, so that a write costs the next search one row and not a page.
+        It takes over columns and indexes, so that a write costs the next search one row.
         """
-        earlier = dict(zip(self.row_keys, self.rows, strict=True))
-        if all(earlier.get(row_key) == row for row_key, row in changes.items()):
+        origins, new_rows = list(range(len(self.rows))), []
+        # From the last to the first, so that the earlier rows keep their indexes.
+        for row_key, row in sorted(changes.items(), reverse=True):
+            index = bisect_left(self.row_keys, row_key)
+            is_replaced = self.row_keys[index : index + 1] == [row_key]
+            if is_replaced and self.rows[index] == row:
+                continue
+            origins[index : index + is_replaced] = [] if row is None else [NEW_ROW]
+            if row is not None:
+                new_rows.append(row)
+        if not new_rows and len(origins) == len(self.rows):
             return self
-        new_rows = [row for row in changes.values() if row is not None]
-        rows = self.rows + new_rows
-        unchanged = [n for n, row_key in enumerate(self.row_keys) if row_key not in changes]
-        row_keys = self.row_keys + [row.row_key for row in new_rows]
-        order = sorted([*unchanged, *range(len(self.rows), len(rows))], key=row_keys.__getitem__)
-        page = Page(picked(rows, order))
-        for name, (values, _, column) in self._derived.items():
+        new_rows.reverse()
+        page = Page(_merged(origins, self.rows, new_rows))
+        for name, (value, _, column, is_index) in self._derived.items():
             if column is not None:
-                new_values = picked(values + column.derive(new_rows), order)
-                page.remember(name, new_values, column.size_bytes(page.rows, new_values), column)
+                page._keep_column(column, _merged(origins, value, column.derive(new_rows)))
+            elif is_index:
+                page.remember_index(name, value.carried_over(origins))
         return page
+
+
+def _merged(origins: list[int], values: list[Any], new_values: list[Any]) -> list[Any]:
+    new = iter(new_values)
+    return [next(new) if origin == NEW_ROW else values[origin] for origin in origins]
 
 
 def picked(values: Sequence[Any], indexes: Iterable[int]) -> list[Any]:

@@ -28,7 +28,8 @@ from statehouse_server.storage.mvcc.bulk_reads import read_in_bulk
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.mvcc.prefix_scan import LAST_SUFFIX, PrefixScan, common_prefixes
 from statehouse_server.storage.mvcc.records import Records
-from statehouse_server.storage.page_pool import Entry, Extent, Found, Keys, PagePool
+from statehouse_server.storage.page_layers import Entry, Extent, Found, Keys
+from statehouse_server.storage.page_pool import PagePool
 from statehouse_server.storage.table_rows import Rows
 
 _PAGE_ROWS: Final = 256

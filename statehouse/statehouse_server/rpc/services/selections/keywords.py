@@ -9,6 +9,7 @@ import sqlite3
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from itertools import chain, islice
 from string import punctuation
 from typing import Final, NamedTuple
@@ -20,9 +21,9 @@ from statehouse_server.core.keys import agent_of
 from statehouse_server.core.pages import Page, Span
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.services.selections.page_words import (
+    Indexer,
     query_stemmer,
     text_function,
-    words_of,
 )
 from statehouse_server.rpc.services.selections.source import Best, Hit, Part, Source, Steps
 
@@ -67,6 +68,7 @@ class _Search:
         self._source = source
         query_words, self._substrings = words.terms_of(source.selection.keywords)
         self._phrases = query_stemmer().phrases_of(query_words)
+        self._indexer = Indexer(text_function(source.selection))
         self.best = Best(source.selection.limit)
         self._begin_agent(b"")
 
@@ -80,10 +82,11 @@ class _Search:
         """Returns whether it could rank all rows."""
         if not set(punctuation).isdisjoint("".join(self._substrings)):
             return False  # The query has nothing but signs, which pages do not index.
-        for span in self._source.spans():
-            if span is not None and not (yield from self._add(span)):
-                return False
-            yield None
+        with closing(self._indexer):
+            for span in self._source.spans():
+                if span is not None and not (yield from self._add(span)):
+                    return False
+                yield None
         yield from self._score_agent()
         return True
 
@@ -91,7 +94,7 @@ class _Search:
         page, conditions = span.page, self._source.filter
         if not (span.is_pooled or self._source.reader.has_room):
             return False
-        index = yield from words_of(page, text_function(self._source.selection))
+        index = yield from self._indexer.words_of(page)
         verdicts = yield from conditions.test(span)
         if verdicts.untested or any(row in span.indexes for row in index.unindexed):
             return False

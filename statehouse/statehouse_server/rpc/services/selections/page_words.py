@@ -1,4 +1,8 @@
-"""The index of the words of one page. SQLite splits and stems them, as in the client's index."""
+"""The index of the words of one page. SQLite splits and stems them, as in the client's index.
+
+A write must not cost the next search the whole page. So the index only grows: each row that it has
+read has a slot, and a written row gets a new one. Once the index has doubled, it is built again.
+"""
 
 import sqlite3
 import weakref
@@ -6,7 +10,7 @@ from array import array
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+from copy import copy
 from functools import cache
 from itertools import accumulate, chain, islice
 from string import punctuation
@@ -20,7 +24,7 @@ from statehouse._shared.selection.conditions import as_fields
 from statehouse_proto.v2.state_pb2 import Selection
 
 from statehouse_server.core import limits
-from statehouse_server.core.pages import Page, PageRow
+from statehouse_server.core.pages import NEW_ROW, Page, PageRow, picked
 from statehouse_server.core.pauses import Pause
 from statehouse_server.rpc.services.selections.filters import UNREADABLE, value_of
 
@@ -30,7 +34,10 @@ Phrase = list[bytes]
 """The stems of a query's word. It has several if SQLite splits it, as at Devanagari's vowels."""
 
 _TERMS_PER_STEP: Final = 128
-_OVERHEAD_BYTES: Final = 1500
+_OVERHEAD_BYTES: Final = 2000
+_ROW_BYTES: Final = 100
+_NONE: Final = -1
+"""The slot of a row that has not been read, and the row of a slot that is no longer used."""
 _INSERT: Final = "INSERT INTO texts(rowid, text) VALUES (?, ?)"
 _STEMS: Final = (
     "SELECT CAST(term AS BLOB), count(*), group_concat(doc), group_concat(offset)"
@@ -43,7 +50,10 @@ _decode_numbers = msgspec.json.Decoder(list[int]).decode
 
 
 class _Postings:
-    """Numbers for each of many terms, in a tenth of the memory of a dictionary of lists."""
+    """Numbers for each of many terms, in a tenth of the memory of a dictionary of lists.
+
+    A term may be added more than once.
+    """
 
     def __init__(self) -> None:
         self._terms = bytearray(b" ")
@@ -57,6 +67,12 @@ class _Postings:
         parts = self._terms, self._term_starts, self._numbers, self._number_starts
         return sum(map(getsizeof, parts))
 
+    def copy(self) -> "_Postings":
+        other = _Postings()
+        other._terms, other._term_starts = self._terms[:], self._term_starts[:]
+        other._numbers, other._number_starts = self._numbers[:], self._number_starts[:]
+        return other
+
     def add(self, terms: Sequence[bytes], counts: Iterable[int], numbers: list[int]) -> None:
         """Adds terms, each of which has so many of the numbers."""
         self._terms += b" ".join(terms) + b" "
@@ -65,9 +81,12 @@ class _Postings:
         self._numbers.fromlist(numbers)
         self._number_starts.extend(accumulate(counts, initial=self._number_starts.pop()))
 
-    def of(self, term: bytes) -> Sequence[int]:
-        start = self._terms.find(b" " + term + b" ")
-        return () if start < 0 else self._numbers_of(bisect_right(self._term_starts, start + 1))
+    def of(self, term: bytes) -> list[int]:
+        numbers: list[int] = []
+        start, spaced = 0, b" " + term + b" "
+        while start := self._terms.find(spaced, start) + 1:
+            numbers += self._numbers_of(bisect_right(self._term_starts, start))
+        return numbers
 
     def containing(self, part: bytes) -> Iterator[Sequence[int]]:
         """Yields the numbers of each term that contains these bytes, which have no space."""
@@ -82,74 +101,130 @@ class _Postings:
 
 
 class PageWords:
-    """Which rows of a page have a word or a substring."""
+    """Which rows of a page have a word or a substring. It never changes once a page has it."""
 
-    def __init__(self) -> None:
-        self.lengths: list[int] = []
+    def __init__(self, row_count: int) -> None:
+        self.lengths = [0] * row_count
         """The number of words in each row."""
-        self.has_text = bytearray()
+        self.has_text = bytearray(row_count)
         self.unindexed: list[int] = []
         """The rows that are too large, or unreadable."""
-        self._rows_by_stem = _Postings()
+        self.is_complete = False
+        self._slots = [_NONE] * row_count
+        """For each row."""
+        self._rows: list[int] = []
+        """For each slot."""
+        self._first_slot_count = row_count
+        self._slots_by_stem = _Postings()
         self._places_by_stem = _Postings()
-        self._rows_by_token = _Postings()
+        self._slots_by_token = _Postings()
 
     @property
     def size_bytes(self) -> int:
-        indexes = self._rows_by_stem, self._places_by_stem, self._rows_by_token
-        return _OVERHEAD_BYTES + 40 * len(self.lengths) + sum(each.size_bytes for each in indexes)
+        postings = self._slots_by_stem, self._places_by_stem, self._slots_by_token
+        rows_bytes = _ROW_BYTES * max(len(self._slots), len(self._rows))
+        return _OVERHEAD_BYTES + rows_bytes + sum(each.size_bytes for each in postings)
 
     def rows_with_substring(self, substring: str) -> list[int]:
         """The substring must have no ASCII punctuation."""
-        return sorted(set().union(*self._rows_by_token.containing(substring.encode())))
+        return self._rows_in(set().union(*self._slots_by_token.containing(substring.encode())))
 
     def rows_with(self, phrase: Phrase) -> list[int]:
         """Returns the row of each occurrence, in ascending order."""
         if len(phrase) == 1:
-            return sorted(self._rows_by_stem.of(phrase[0]))
+            return self._rows_in(self._slots_by_stem.of(phrase[0]))
         starts: set[tuple[int, int]] = set()
         for number, stem in enumerate(phrase):
-            pairs = zip(self._rows_by_stem.of(stem), self._places_by_stem.of(stem), strict=True)
-            shifted = {(row, place - number) for row, place in pairs}
+            pairs = zip(self._slots_by_stem.of(stem), self._places_by_stem.of(stem), strict=True)
+            shifted = {(slot, place - number) for slot, place in pairs}
             if not (starts := starts & shifted if number else shifted):
                 break
-        return sorted([row for row, _ in starts])
+        return self._rows_in([slot for slot, _ in starts])
 
-    def read(self, rows: Sequence[PageRow], text_of: TextOf) -> Iterator[Pause]:
-        """Builds the index."""
-        rows_by_token = defaultdict[bytes, list[int]](list)
-        # A new database each time, so that no text outlives its page.
-        with closing(_tokenizer()) as database:
-            for index, row in enumerate(rows):
-                text = _text_of(row, text_of)
-                self.lengths.append(0)
-                self.has_text.append(text is not None)
-                if isinstance(text, str):
-                    database.execute(_INSERT, (index, text := words.normalize(text)))
-                    for token in set(text.encode().translate(_PUNCTUATION_TO_SPACES).split()):
-                        rows_by_token[token].append(index)
-                elif text is UNREADABLE:
-                    self.unindexed.append(index)
-                yield None
-            database.commit()
-            yield from self._read_stems(database.execute(_STEMS))
-        tokens = iter(rows_by_token.items())
+    def _rows_in(self, slots: Iterable[int]) -> list[int]:
+        if self._rows is self._slots:
+            return sorted(slots)
+        rows = sorted(picked(self._rows, slots))
+        return rows[bisect_right(rows, _NONE) :]
+
+    def carried_over(self, origins: list[int]) -> "PageWords":
+        """The next keyword search reads the new rows. Other searches need not pay for that."""
+        if len(self._rows) + origins.count(NEW_ROW) > 2 * self._first_slot_count:
+            return PageWords(len(origins))
+        index = copy(self)
+        index.is_complete = False
+        # NEW_ROW picks the last element.
+        index._slots = picked([*self._slots, _NONE], origins)
+        index.lengths = picked([*self.lengths, 0], origins)
+        index.has_text = bytearray(picked(self.has_text + b"\0", origins))
+        index.unindexed = [origins.index(row) for row in self.unindexed if row in origins]
+        return index
+
+    def completed(
+        self, rows: Sequence[PageRow], text_of: TextOf, database: sqlite3.Connection
+    ) -> Generator[Pause, None, "PageWords"]:
+        """Returns a copy that has read all rows of its page. The database must be empty."""
+        index = copy(self)
+        index.lengths, index.has_text = self.lengths[:], self.has_text[:]
+        index.unindexed = self.unindexed[:]
+        index._slots_by_stem = self._slots_by_stem.copy()
+        index._places_by_stem = self._places_by_stem.copy()
+        index._slots_by_token = self._slots_by_token.copy()
+        yield from index._read(rows, index._assign_slots(), text_of, database)
+        index.is_complete = True
+        return index
+
+    def _assign_slots(self) -> list[int]:
+        """Returns the rows that had none."""
+        slots, rows, unread = self._slots[:], [_NONE] * len(self._rows), []
+        for row, slot in enumerate(self._slots):
+            if slot == _NONE:
+                slots[row] = len(rows)
+                rows.append(row)
+                unread.append(row)
+            else:
+                rows[slot] = row
+        is_new = not self._rows
+        self._slots, self._rows = slots, slots if is_new else rows
+        return unread
+
+    def _read(
+        self,
+        rows: Sequence[PageRow],
+        unread: list[int],
+        text_of: TextOf,
+        database: sqlite3.Connection,
+    ) -> Iterator[Pause]:
+        slots_by_token = defaultdict[bytes, list[int]](list)
+        for row in unread:
+            text, slot = _text_of(rows[row], text_of), self._slots[row]
+            self.has_text[row] = text is not None
+            if isinstance(text, str):
+                database.execute(_INSERT, (slot, text := words.normalize(text)))
+                for token in set(text.encode().translate(_PUNCTUATION_TO_SPACES).split()):
+                    slots_by_token[token].append(slot)
+            elif text is UNREADABLE:
+                self.unindexed.append(row)
+            yield None
+        yield from self._read_stems(database.execute(_STEMS))
+        database.rollback()
+        tokens = iter(slots_by_token.items())
         while batch := dict(islice(tokens, _TERMS_PER_STEP)):
-            indexes = [*chain.from_iterable(batch.values())]
-            self._rows_by_token.add([*batch], map(len, batch.values()), indexes)
+            slots = [*chain.from_iterable(batch.values())]
+            self._slots_by_token.add([*batch], map(len, batch.values()), slots)
             yield None
 
     def _read_stems(self, stems: sqlite3.Cursor) -> Iterator[Pause]:
         lengths = Counter[int]()
         while batch := stems.fetchmany(_TERMS_PER_STEP):
-            terms, counts, rows, places = zip(*batch, strict=True)
-            indexes = _decode_numbers(f"[{','.join(rows)}]")
-            self._rows_by_stem.add(terms, counts, indexes)
+            terms, counts, slot_lists, places = zip(*batch, strict=True)
+            slots = _decode_numbers(f"[{','.join(slot_lists)}]")
+            self._slots_by_stem.add(terms, counts, slots)
             self._places_by_stem.add(terms, counts, _decode_numbers(f"[{','.join(places)}]"))
-            lengths.update(indexes)
+            lengths.update(slots)
             yield None
-        for index, length in lengths.items():
-            self.lengths[index] = length
+        for slot, length in lengths.items():
+            self.lengths[self._rows[slot]] = length
 
 
 def text_function(selection: Selection) -> TextOf:
@@ -158,15 +233,26 @@ def text_function(selection: Selection) -> TextOf:
     return mcp_facts.fact_text if selection.fact_text else words.record_text
 
 
-def words_of(page: Page, text_of: TextOf) -> Generator[Pause, None, PageWords]:
-    """Returns a page's index, which is built when it is first used."""
-    name = "words", text_of
-    index: PageWords | None = page.recall(name)
-    if index is None:
-        index = PageWords()
-        yield from index.read(page.rows, text_of)
-        page.remember(name, index, index.size_bytes)
-    return index
+class Indexer:
+    """Indexes the pages of one search. Close it, so that no text outlives its page in SQLite."""
+
+    def __init__(self, text_of: TextOf) -> None:
+        self._text_of = text_of
+        self._database: sqlite3.Connection | None = None
+
+    def words_of(self, page: Page) -> Generator[Pause, None, PageWords]:
+        """Returns a page's index, which is built when it is first used."""
+        name = "words", self._text_of
+        index: PageWords = page.recall(name) or PageWords(len(page.rows))
+        if not index.is_complete:
+            self._database = self._database or _tokenizer()
+            index = yield from index.completed(page.rows, self._text_of, self._database)
+            page.remember_index(name, index)
+        return index
+
+    def close(self) -> None:
+        if self._database is not None:
+            self._database.close()
 
 
 class _QueryStemmer:
