@@ -1,7 +1,8 @@
 """Verifies large agents in the background, on every node, so that no read waits for that.
 
 An agent is queued by its first verified read, or by a search for large agents, which lets a
-follower finish before it becomes the leader. The work pauses while a file is known to be corrupt.
+follower finish before it becomes the leader. Its pages then go into the pool. The work pauses while
+a file is known to be corrupt.
 """
 
 import math
@@ -12,6 +13,7 @@ from typing import Final
 from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
 from statehouse_server.node.pacing import BackgroundPace
+from statehouse_server.node.pool_filler import PoolFiller
 from statehouse_server.storage.integrity.verified_agents import Fault, LargeAgent
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import CorruptBlockError
@@ -57,12 +59,14 @@ class AgentVerifier:
 
     async def _verify_database(self) -> None:
         searched_through, next_search_s = 0, -math.inf
+        filler = PoolFiller(self._store, self._share_time)
         while True:
             await self._pause(_POLL_S)
             await self._check_queued()
             if time.monotonic() >= next_search_s:
                 searched_through = await self._search(changed_after=searched_through)
                 next_search_s = time.monotonic() + _SEARCH_INTERVAL_S
+            await filler.fill_if_due()
 
     async def _search(self, changed_after: int) -> int:
         """Check the large agents with a later commit. Returns the commit_ts that this covers."""

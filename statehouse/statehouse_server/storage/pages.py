@@ -1,36 +1,21 @@
-"""Reads the live records of a scope as pages: from the pool, or else by verified ordinary reads.
-
-So forks, removals, erasures, trimming and altered data mean what they mean to a scan.
-
-A position is a row key, and a read continues after it. Only the start of a scope is no whole name.
-"""
+"""Reads the live records of a scope as pages: from the pool, or else by scope_rows.py."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Generator, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import (
-    Table,
-    agent_key,
-    escaped,
-    last_name,
-    latest_key,
+    agent_of,
     names,
-    namespace_key,
     terminated,
 )
-from statehouse_server.core.model import Kind, Record
 from statehouse_server.core.pages import AgentScan, Page, PageRow, Scope, Span
 from statehouse_server.core.pauses import Pause
-from statehouse_server.storage.mvcc.bulk_reads import read_in_bulk
-from statehouse_server.storage.mvcc.lineage import Lineage
-from statehouse_server.storage.mvcc.prefix_scan import LAST_SUFFIX, PrefixScan, common_prefixes
-from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.page_layers import Entry, Extent, Found, Keys
 from statehouse_server.storage.page_pool import PagePool
-from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.scope_rows import ScopeRows, bounds_of, position_after
 
 _PAGE_ROWS: Final = 256
 _PAGE_BYTES: Final = 512 * 1024
@@ -39,14 +24,12 @@ _SHORT_PAGE_ROWS: Final = 32
 """The least that a backward read asks for."""
 _PAGE_PATHS: Final = 64
 """Each path takes a seek, and a write drops their page."""
-_SMALL_SCOPE_KEYS: Final = 32
 _BYTES_PER_PAUSE: Final = 32 * 1024
 """The read of the records pauses by their number."""
 _REREAD_KEYS_MAX: Final = 4
 """If each read of an earlier point would read more keys again, that point gets its own page."""
 _POOL_SHARE: Final = 0.75
 """What one read may fill. A larger scope keeps its first pages, instead of evicting them itself."""
-_TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 Position = tuple[str, str]
 """An agent and a key."""
@@ -63,40 +46,39 @@ class _Backward(NamedTuple):
 class PageReader:
     """The pages of one read, at one commit_ts."""
 
-    def __init__(
-        self,
-        rows: Rows,
-        records: Records,
-        lineage: Lineage,
-        verify: Callable[[str, str], Iterator[Pause]],
-        pool: PagePool,
-        at: int,
-        epoch: int | None,
-    ) -> None:
-        """`verify` prepares verified reads of an agent. For `epoch`, see `PagePool.add`."""
+    def __init__(self, rows: ScopeRows, pool: PagePool, epoch: int | None) -> None:
+        """For `epoch`, see `PagePool.add`."""
         self._rows = rows
-        self._records = records
-        self._lineage = lineage
-        self._verify = verify
         self._pool = pool
-        self._at = at
+        self._at = rows.at
         self._epoch = epoch
         self._room_bytes = pool.capacity_bytes * _POOL_SHARE
-        self._has_read_forks = False
+        self._across: Keys | None = None
+        """Set if this is a read across agents."""
         self.unkept_rows = 0
         """How many rows and agents it has read that the pool had no room for."""
 
     def is_pooled(self, scope: Scope, pages_max: int) -> bool:
         """Whether the pool has all of a scope, in at most so many pages."""
-        return self._pool.has_range(Keys.of(scope), *_bounds(scope), self._at, pages_max)
+        return self._pool.has_range(Keys.of(scope), *bounds_of(scope), self._at, pages_max)
 
     def is_small(self, scope: Scope) -> bool:
-        """Whether the scope of one agent has only ever had a few keys. Forks count as large."""
-        start = _bounds(scope)[0]
-        keys = chain.from_iterable(self._rows.batches(Table.LATEST, start, start))
-        if len(list(islice(keys, _SMALL_SCOPE_KEYS + 1))) > _SMALL_SCOPE_KEYS:
-            return False
-        return len(self._lineage.segments(scope.namespace, scope.agent_id, self._at, None)) == 1
+        return self._rows.is_small(scope)
+
+    def prepare(self, scope: Scope) -> Iterator[Pause]:
+        """Must precede a read of an `AgentScan` by other means than `spans`."""
+        return self._rows.prepare(scope.namespace, scope.agent_id)
+
+    def check_agent_of(self, row_key: bytes) -> Iterator[Pause]:
+        """Makes the whole check of a hit's agent, which a read across agents has left out.
+
+        The page remembers that, since an export has more agents than the node remembers otherwise.
+        """
+        layers = [keys for keys in (self._across, Keys(agent_of(row_key))) if keys is not None]
+        if not any(self._pool.is_agent_checked(keys, row_key, self._at) for keys in layers):
+            yield from self._rows.check_agent(*names(row_key)[:2])
+            for keys in layers:
+                self._pool.note_checked_agent(keys, row_key, self._at)
 
     @property
     def has_room(self) -> bool:
@@ -112,27 +94,32 @@ class PageReader:
         """Yields a scope in order. Pass each `AgentScan` to `spans`, or read it in another way.
 
         Pages across agents serve only those who may read them all, and only while they can be kept.
+        Across agents, pass each row to `check_agent_of` before it is sent.
         """
         if not scope.is_agent_prefix:
             yield AgentScan(scope, after[1] if after else "")
             return
-        position, end = _bounds(scope)
+        self._across = Keys.of(scope)
+        self._rows.skip_checks_of_agents()
+        position, end = bounds_of(scope)
         if after is not None:
-            position = max(position, _position(scope, *after))
+            position = max(position, position_after(scope, *after))
         if may_read is None:
             position = yield from self._spans(scope, position)
         if position < end:
-            yield from self._agents(scope, position, may_read)
+            yield from self._rows.agents(scope, position, may_read)
 
     def spans(self, scan: AgentScan) -> Iterator[Span | Pause]:
         """Yields the rows of one agent. Its paths are not pooled, since a listing skips ahead."""
         scope, after = scan
+        if self._across is None:
+            yield from self.prepare(scope)  # A read across agents may have left its pages.
         if scope.delimiter:
             for row in self._rows_of(scan):
                 yield None if row is None else Span(Page([row]), range(1))
         else:
-            start = _bounds(scope)[0]
-            yield from self._spans(scope, max(start, _position(scope, scope.agent_id, after)))
+            start = bounds_of(scope)[0]
+            yield from self._spans(scope, max(start, position_after(scope, scope.agent_id, after)))
 
     def spans_backward(self, scan: AgentScan, expected_rows: int) -> Iterator[Span | Pause]:
         """Yields the spans of one agent that precede `scan.after`, the last first.
@@ -140,9 +127,10 @@ class PageReader:
         The indexes of each ascend. `expected_rows` only keeps a short read from filling a page.
         """
         scope, before = scan
-        keys, (start, position) = Keys.of(scope), _bounds(scope)
+        yield from self.prepare(scope)
+        keys, (start, position) = Keys.of(scope), bounds_of(scope)
         if before:
-            position = min(position, _position(scope, scope.agent_id, before))
+            position = min(position, position_after(scope, scope.agent_id, before))
         count_up_to = bisect_left  # Only the first position is itself left out.
         rows: _Backward | None = None
         """Continues at the position, which saves reading ahead twice."""
@@ -162,9 +150,27 @@ class PageReader:
             position, count_up_to = extent.start, bisect_right
             expected_rows -= len(indexes)
 
+    def fill(self, scope: Scope, position: bytes) -> Generator[Pause, None, bytes | None]:
+        """Reads the page that follows a position of one agent into the pool, or refreshes it.
+
+        It evicts nothing. Returns the page's end, or None if the pool has not taken it.
+        """
+        keys, end = Keys.of(scope), bounds_of(scope)[1]
+        if (found := self._pool.peek(keys, position, self._at)) is not None:
+            page = yield from self._refreshed(found.page, found.stale_keys)
+            if not self._pool.has_spare_room(page.size_bytes - found.page.size_bytes):
+                return None
+            if self._keep(keys, found, page) is not None or not _is_overgrown(page):
+                return found.entry.extent.end
+        gap_end = self._pool.gap_end(keys, position, end, self._at)
+        rows = self._rows_after(scope, position)
+        page, extent = yield from self._read_page(scope, rows, position, gap_end)
+        extent = extent._replace(is_full=extent.end < end)
+        return extent.end if self._pool.add_spare(keys, extent, page, self._at) else None
+
     def _spans(self, scope: Scope, position: bytes) -> Generator[Span | Pause, None, bytes]:
         """Returns the position that it has reached."""
-        keys, end = Keys.of(scope), _bounds(scope)[1]
+        keys, end = Keys.of(scope), bounds_of(scope)[1]
         rows: Iterator[PageRow | Pause] | None = None
         """Continues at the position, which saves reading ahead twice."""
         while position < end:
@@ -175,7 +181,7 @@ class PageReader:
                 break
             else:
                 if rows is None:
-                    rows, self._has_read_forks = self._rows_after(scope, position), False
+                    rows = self._rows_after(scope, position)
                 gap_end = self._pool.gap_end(keys, position, end, self._at)
                 page, extent = yield from self._read_page(scope, rows, position, gap_end)
                 rows = rows if extent.end < gap_end else None
@@ -217,23 +223,15 @@ class PageReader:
         """Offers a page whose stale keys were read again."""
         if found.later_count > _REREAD_KEYS_MAX and self._epoch is not None:
             return self._pool.add_past(keys, found.entry.extent, page, self._at, self._epoch)
-        if len(page.rows) > 2 * _PAGE_ROWS or page.stored_bytes > 4 * _PAGE_BYTES:
+        if _is_overgrown(page):
             self._pool.discard(found.entry)  # The next read splits it.
             return None
         return found.entry if self._pool.update(found.entry, page, self._at) else None
 
     def _refreshed(self, page: Page, row_keys: list[bytes]) -> Generator[Pause, None, Page]:
         changes: dict[bytes, PageRow | None] = {}
-        verified = set[tuple[str, str]]()
         for row_key in row_keys:
-            namespace, agent_id, key = names(row_key)
-            if (namespace, agent_id) not in verified:
-                verified.add((namespace, agent_id))
-                yield from self._verify(namespace, agent_id)
-            record = self._records.get(namespace, agent_id, key, self._at)
-            is_live = record is not None and record.kind != _TOMBSTONE
-            agent = agent_key(namespace, agent_id)
-            changes[row_key] = PageRow.of(agent, record) if record and is_live else None
+            changes[row_key] = yield from self._rows.row(*names(row_key))
             yield None
         return page.replaced(changes)
 
@@ -253,12 +251,12 @@ class PageReader:
             self.unkept_rows += is_unkept
             size_bytes += len(row.value) + len(row.attachment)
             if len(kept) == rows_max or size_bytes >= _PAGE_BYTES:
-                end = _position(scope, *names(row.row_key)[1:])
+                end = position_after(scope, *names(row.row_key)[1:])
                 break
             if size_bytes >= pause_at_bytes or scope.delimiter:
                 pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
                 yield None
-        return Page(kept), Extent(start, end, False, self._has_read_forks)
+        return Page(kept), Extent(start, end, False, self._rows.has_read_forks)
 
     def _read_page_backward(
         self, rows: _Backward, start: bytes, rows_max: int
@@ -281,105 +279,34 @@ class PageReader:
                 pause_at_bytes = size_bytes + _BYTES_PER_PAUSE
                 yield None
         is_full = len(kept) == _PAGE_ROWS or size_bytes >= _PAGE_BYTES
-        return Page(kept[::-1]), Extent(start, rows.end, is_full, self._has_read_forks), earlier
+        return (
+            Page(kept[::-1]),
+            Extent(start, rows.end, is_full, self._rows.has_read_forks),
+            earlier,
+        )
 
     def _rows_up_to(self, scope: Scope, position: bytes) -> Generator[Pause, None, _Backward]:
         # The page of a longer prefix begins with no whole name, but every page must end with one.
         end = position if position.endswith(terminated("")) else position + terminated("")
-        namespace, agent_id, key = names(end)
-        yield from self._verify(namespace, agent_id)
-        for entry in self._records.live(
-            namespace, agent_id, PrefixScan(scope.prefix, key), self._at
-        ):
-            if entry is not None:
-                break
-            yield None
-        else:
-            end = _bounds(scope)[1]  # Keys that are appended then mark its page, and need no other.
-        self._has_read_forks = False
+        key = names(end)[2]
+        if not (yield from self._rows.has_keys(AgentScan(scope, key))):
+            end = bounds_of(scope)[
+                1
+            ]  # Keys that are appended then mark its page, and need no other.
+        self._rows.has_read_forks = False
         return _Backward(end, None, self._rows_of(AgentScan(scope, key + "\0"), reverse=True))
 
     def _rows_after(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
-        if not scope.is_agent_prefix:
-            is_start = position == _bounds(scope)[0]
-            return self._rows_of(AgentScan(scope, "" if is_start else names(position)[2]))
-        return self._rows_of_agents(scope, position)
-
-    def _rows_of_agents(self, scope: Scope, position: bytes) -> Iterator[PageRow | Pause]:
-        for scan in self._agents(scope, position, None):
-            yield from (None,) if scan is None else self._rows_of(scan)
-
-    def _agents(
-        self, scope: Scope, position: bytes, may_read: Callable[[str], bool] | None
-    ) -> Iterator[AgentScan | Pause]:
-        """Yields the agents that existed at `at`, from a position on."""
-        namespace, walk = namespace_key(scope.namespace), PrefixScan(scope.agent_id)
-        first, start, after = b"", walk.bounds(namespace)[0], ""
-        if position > start:
-            _, agent_id, after = names(position)
-            first = start = namespace + terminated(agent_id)
-        for agent, _ in walk.walk(self._rows, Table.AGENTS, namespace, start):
-            yield None
-            agent_id = last_name(agent, len(namespace))
-            if may_read is not None and not may_read(agent_id):
-                continue
-            if self._lineage.generation_at(agent, self._at) is not None:
-                one = scope._replace(agent_id=agent_id, is_agent_prefix=False)
-                yield AgentScan(one, after if agent == first else "")
+        self._rows.has_read_forks = False
+        if scope.is_agent_prefix:
+            return self._rows.of_agents(scope, position)
+        is_start = position == bounds_of(scope)[0]
+        return self._rows_of(AgentScan(scope, "" if is_start else names(position)[2]))
 
     def _rows_of(self, scan: AgentScan, *, reverse: bool = False) -> Iterator[PageRow | Pause]:
-        namespace, agent_id = scan.scope.namespace, scan.scope.agent_id
-        agent = agent_key(namespace, agent_id)
         self.unkept_rows += not self.has_room
-        yield from self._verify(namespace, agent_id)
-        if len(self._lineage.segments(namespace, agent_id, self._at, reads=None)) > 1:
-            self._has_read_forks = True
-        if scan.scope.delimiter:
-            for path in self._paths_of(scan):
-                yield None if path is None else PageRow(agent + terminated(path), path)
-            return
-        for record in self._records_of(scan, reverse):
-            is_live = record is not None and record.kind != _TOMBSTONE
-            yield PageRow.of(agent, record) if record and is_live else None
-
-    def _records_of(self, scan: AgentScan, reverse: bool) -> Iterable[Record | Pause]:
-        (namespace, agent_id, prefix, *_), after = scan
-        if scan.scope.is_whole_key:
-            is_passed = after >= prefix
-            return [] if is_passed else [self._records.get(namespace, agent_id, prefix, self._at)]
-        keys = PrefixScan(prefix, after, reverse)
-        entries = self._records.live(namespace, agent_id, keys, self._at)
-        return read_in_bulk(self._rows, self._records, entries, reverse)
-
-    def _paths_of(self, scan: AgentScan) -> Iterator[str | Pause]:
-        scope, after = scan
-
-        def live_keys(keys: PrefixScan) -> Iterator[str | Pause]:
-            for entry in self._records.live(scope.namespace, scope.agent_id, keys, self._at):
-                yield None if entry is None else entry[0]
-
-        after = after if after >= scope.prefix else ""
-        if after and not after.startswith(scope.prefix):
-            return iter(())
-        return common_prefixes(live_keys, PrefixScan(scope.prefix, after), scope.delimiter)
+        return self._rows.of_agent(scan, reverse=reverse)
 
 
-def _bounds(scope: Scope) -> tuple[bytes, bytes]:
-    """Returns the position before a scope, and its last."""
-    if scope.is_agent_prefix:
-        namespace = namespace_key(scope.namespace)
-        last = namespace + terminated(scope.agent_id + LAST_SUFFIX) + terminated("")
-        return namespace + escaped(scope.agent_id), last
-    agent = agent_key(scope.namespace, scope.agent_id)
-    last_key = scope.prefix if scope.is_whole_key else scope.prefix + LAST_SUFFIX
-    return agent + escaped(scope.prefix), agent + terminated(last_key)
-
-
-def _position(scope: Scope, agent_id: str, key: str) -> bytes:
-    """Returns the position after a key, or after all keys that are cut off to the same path."""
-    if not (key or scope.is_agent_prefix):
-        return b""
-    if scope.delimiter and key.startswith(scope.prefix):
-        end = key.find(scope.delimiter, len(scope.prefix))
-        key = key if end < 0 else key[: end + len(scope.delimiter)] + LAST_SUFFIX
-    return latest_key(scope.namespace, agent_id, key)
+def _is_overgrown(page: Page) -> bool:
+    return len(page.rows) > 2 * _PAGE_ROWS or page.stored_bytes > 4 * _PAGE_BYTES

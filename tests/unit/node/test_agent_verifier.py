@@ -82,6 +82,7 @@ def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch
             await until(lambda: "a" in examined)
             grow(store)
             await until(lambda: is_verified(store))
+            await until(lambda: store.store.page_pool.size_bytes)
             assert not reports
         assert examined == ["0-small", "a", "a"], "a search skips the agents that have not changed"
 

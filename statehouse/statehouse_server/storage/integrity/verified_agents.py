@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from statehouse_server.core.generations import AgentGeneration
+from statehouse_server.core.keys import agent_key
+from statehouse_server.storage.integrity.event_summaries import EventSummaries
 
 SMALL_SCOPES_MAX: Final = 16 * 1024
-RECORDS_MAX: Final = 256 * 1024
-"""So many fingerprints take 28 MiB: 80 bytes each, and 8 MiB for the set's table."""
 
 Names = tuple[str, str]
 """An agent's namespace and id."""
@@ -48,6 +48,7 @@ class VerifiedAgents:
     one never is; there is at most one for every few thousand writes.
 
     Attributes:
+        summaries: What the events that reads have verified wrote.
         bad_commit_ts: Where a verified read or the check of a large agent last failed, or 0.
     """
 
@@ -57,7 +58,7 @@ class VerifiedAgents:
         self._queue: dict[Names, LargeAgent] = {}
         """The large agents that wait for their check, in order."""
         self._agent_rows: set[AgentRow] = set()
-        self._records: set[bytes] = set()
+        self.summaries = EventSummaries()
         self.bad_commit_ts = 0
 
     # -- The rows of agents. They are remembered by content, so an altered one is checked again.
@@ -69,16 +70,6 @@ class VerifiedAgents:
         if len(self._agent_rows) >= SMALL_SCOPES_MAX:
             self._agent_rows.clear()  # Checking one again takes only a few seeks.
         self._agent_rows.add(row)
-
-    # -- Records that have matched their events. A fingerprint covers the key and the content.
-
-    def is_record_verified(self, fingerprint: bytes) -> bool:
-        return fingerprint in self._records
-
-    def remember_record(self, fingerprint: bytes) -> None:
-        if len(self._records) >= RECORDS_MAX:
-            self._records.clear()  # Tracking which were read last would double the memory.
-        self._records.add(fingerprint)
 
     # -- Small agents, and single keys
 
@@ -94,7 +85,16 @@ class VerifiedAgents:
         if len(self._small) > SMALL_SCOPES_MAX:
             self._small.popitem(last=False)
 
+    def has_passed(self, names: Names) -> bool:
+        """Whether the first agent of this name, which is no fork, has passed its whole check."""
+        generations = ((agent_key(*names), 0),)
+        large = self.large(names, generations)
+        return generations in self._small or (large is not None and large.is_verified)
+
     # -- Large agents
+
+    def verified_large(self) -> list[Names]:
+        return [names for names, agent in self._large.items() if agent.is_verified]
 
     def large(self, names: Names, generations: Generations) -> LargeAgent | None:
         """Returns the agent if this generation of it is known to be large."""

@@ -7,22 +7,18 @@ against those events. From then on the node itself maintains the indexes.
 
 A small agent is checked by its first read. A large one is checked in the background
 (large_agents.py). Until that is done, a read checks each index row that it uses, but cannot know
-whether a scan has missed a row.
+whether a scan has missed a row. A read across agents treats those without a hit in the same way.
 """
 
-from collections.abc import Collection, Generator, Iterator
-from hashlib import sha256
-from itertools import islice
+from collections.abc import Collection, Generator, Iterable, Iterator
+from itertools import groupby, islice
 from typing import Final, NamedTuple
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
-    EVERYTHING,
-    compacted_range_at,
     is_trimmed,
-    watermark_of,
 )
-from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
+from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.generations import AgentGeneration, next_removal
@@ -38,9 +34,15 @@ from statehouse_server.core.keys import (
     terminated,
     u64,
 )
-from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.core.model import Kind
 from statehouse_server.core.pauses import Pause
 from statehouse_server.storage.events import Events
+from statehouse_server.storage.integrity.committed_records import FORGED, CommittedRecords
+from statehouse_server.storage.integrity.event_summaries import (
+    fingerprint_of,
+    writes_by_agent,
+    writes_of,
+)
 from statehouse_server.storage.integrity.generation_check import (
     GenerationCheck,
     WrongGenerationError,
@@ -56,23 +58,16 @@ from statehouse_server.storage.integrity.stored_head import is_past_head
 from statehouse_server.storage.integrity.verification import Verification, is_value_gone
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
-from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
+from statehouse_server.storage.table_rows import Row, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 _ERASURE_KEY: Final = terminated(system_records.ERASED)
 _RECENT_EVENTS_MAX: Final = 16
-_CACHED_COMMITS_MAX: Final = 256
+_OTHER_OPERATIONS_MAX: Final = 16
+"""An event with more operations of other agents is summarized for their checks."""
 
-
-class _Commit(NamedTuple):
-    """What an event says was written."""
-
-    committed_at_us: int
-    operations: dict[tuple[str, str, str, int], EventOperationRow]
-    """By namespace, agent id, key and version."""
-
-
-_FORGED: Final = _Commit(0, {})
+_Write = tuple[bytes, Latest, int]
+"""A row key, its new version, and its share of the event's bytes."""
 
 
 class KnownCommit(NamedTuple):
@@ -103,15 +98,21 @@ class ReadVerifier:
         self._verified = verified
         self._last = last
         self._head = head
-        self._commits: dict[int, _Commit] = {}
+        self._committed = CommittedRecords(rows, events, lineage, verified.summaries, last, head)
         self.checks_index_rows = False
-        """Whether this view reads a large agent whose check has not finished."""
+        """Whether this view reads an agent that may not have had its whole check."""
 
     # -- Before an agent is read
 
     def verify_generations(self) -> None:
         """From now on, compares each agent's row with its history before it is used."""
         self._lineage.check_generations_with(self._check_generation)
+
+    def begin_checking_index_rows(self) -> None:
+        """From now on, checks each row as well as one can without the whole check of its agent."""
+        if not self.checks_index_rows:
+            self.checks_index_rows = True
+            self._committed.require_seals()
 
     def verify_agent(
         self, agent: Names, keys: Collection[str], known: KnownCommit
@@ -175,9 +176,8 @@ class ReadVerifier:
                 "of this agent, also of other keys"
             )
             raise _rewritten(agent.names[1], commit_ts, problem)
-        if not agent.is_verified and not self.checks_index_rows:
-            self.checks_index_rows = True
-            self._commits.clear()  # They were not checked against the events that follow them.
+        if not agent.is_verified:
+            self.begin_checking_index_rows()
 
     def _check_generation(
         self, agent: bytes, generation: AgentGeneration | None, through: int
@@ -222,19 +222,45 @@ class ReadVerifier:
         Yields for each operation whether its version follows the previous one, and its share of
         the event's bytes.
         """
-        verification = Verification(self._events, self._rows)
-        events = verification.events_of_agent(agent[0], segments, after, self._last, self._head)
-        for row, body, operations in events:
-            for operation in operations:
-                key = latest_key(operation.namespace, operation.agent_id, operation.key)
-                is_next = key not in newest or operation.version == newest[key][0] + 1
-                newest[key] = (
-                    operation.version,
-                    body.commit_ts,
-                    operation.kind,
-                    body.committed_at_us,
+        for key, latest, size_bytes in self._writes(agent, segments, after):
+            is_next = key not in newest or latest[0] == newest[key][0] + 1
+            newest[key] = latest
+            yield is_next, size_bytes
+
+    def _writes(self, agent: Names, segments: list[LineageSegment], after: int) -> Iterator[_Write]:
+        """Yields an agent's operations after a commit. Raises RequestError at a broken link."""
+        commits = self._events.of_agent(segments, after + 1, self._last)
+        # A summary does not tell which of a fork's ancestors an event concerns.
+        summaries = self._verified.summaries.writes if len(segments) == 1 else {}
+        for lines, group in groupby(commits, summaries.get):
+            if lines is None:
+                yield from self._writes_in_events(agent, segments, group)
+                continue
+            for commit_ts in group:
+                for key, version, kind, time_us in writes_of(agent, lines):
+                    yield latest_key(*agent, key), (version, commit_ts, kind, time_us), len(key)
+
+    def _writes_in_events(
+        self, agent: Names, segments: list[LineageSegment], commits: Iterable[int]
+    ) -> Iterator[_Write]:
+        verification, summaries = Verification(self._events, self._rows), self._verified.summaries
+        scope, last = self._events.scope(agent[0], segments, ""), self._last
+        for row, body, operations in verification.events_among(commits, scope, last, self._head):
+            commit_ts, time_us = body.commit_ts, body.committed_at_us
+            is_shared = len(body.operations) - len(operations) > _OTHER_OPERATIONS_MAX
+            if (
+                is_shared
+                and commit_ts not in summaries.writes
+                and verification.is_linked_to_next(commit_ts, last, self._head)
+            ):
+                summaries.keep(summaries.writes, commit_ts, writes_by_agent(body))
+            for each in operations:
+                key = latest_key(each.namespace, each.agent_id, each.key)
+                yield (
+                    key,
+                    (each.version, commit_ts, each.kind, time_us),
+                    len(row) // len(operations),
                 )
-                yield is_next, len(row) // len(operations)
         if verification.fault is not None:
             raise self._found(agent[1], *verification.fault)
 
@@ -284,13 +310,13 @@ class ReadVerifier:
             raise _rewritten(agent_id, self._last + 1, fault)
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
         # Of a trimmed range, only the last commit still has a row, which has its hash.
-        if row is None and self._is_compacted(commit_ts):
+        if row is None and self._committed.is_compacted(commit_ts):
             return
         if row is None or row[:HASH_BYTES] != known.chain_hash:
             raise _rewritten(
                 agent_id, commit_ts, "it differs from the commit that the client has seen"
             )
-        operations = self._commit(commit_ts).operations
+        operations = self._committed.commit(commit_ts).operations
         is_of_agent = any(agent_key(*written[:2]) == agent for written in operations)
         if is_of_agent and not self._rows.get(Table.AGENT_EVENTS, agent + u64(commit_ts)):
             raise _rewritten(agent_id, commit_ts, "it is not listed among the agent's commits")
@@ -300,19 +326,38 @@ class ReadVerifier:
     def check_value(self, record: bytes, row: bytes) -> None:
         """Compares a record with its event, unless it has matched before. Raises RequestError."""
         summary = codec.record_summary(row)
-        # Names are terminated and the suffix has a fixed size, so no other pair has these bytes.
-        fingerprint = sha256(record + summary).digest()
-        # Until a large agent is checked, each read must also compare the event with the next one.
-        if self._verified.is_record_verified(fingerprint) and not self.checks_index_rows:
-            return
+        fingerprint = fingerprint_of(record, summary)
         commit_ts, version = decode_record_suffix(record)
+        if fingerprint in self._committed.fingerprints(commit_ts):
+            return
         key = record[:-SUFFIX_BYTES]
         if summary == self._committed_summary(key, commit_ts, version):
-            self._verified.remember_record(fingerprint)
+            self._committed.remember(commit_ts, fingerprint)
             return
-        if not (self._is_compacted(commit_ts) and is_value_gone(self._rows, record)):
+        if not (self._committed.is_compacted(commit_ts) and is_value_gone(self._rows, record)):
             fault = f"version {version} of key {{}} is not what was committed"
             raise self._found_in_key(key, commit_ts, fault)
+
+    def unconfirmed(
+        self, commits: list[int], records: list[Row | None]
+    ) -> Generator[Pause, None, list[int]]:
+        """Returns the indexes of the records that are None, or are left to `check_value`."""
+        known, summary_of = self._committed.fingerprints, codec.record_summary
+        unknown = {
+            index: fingerprint
+            for index, record in enumerate(records)
+            if record is not None
+            and (fingerprint := fingerprint_of(record[0], summary_of(record[1])))
+            not in known(commits[index])
+        }
+        yield from self._committed.summarize(sorted({commits[index] for index in unknown}))
+        wrong = [index for index, each in unknown.items() if each not in known(commits[index])]
+        return sorted(wrong + [index for index, record in enumerate(records) if record is None])
+
+    def _has_matched(self, commit_ts: int, record: bytes, row: bytes) -> bool:
+        """Whether a record is known to be what was committed, without reading its event."""
+        known = self._committed.fingerprints(commit_ts)
+        return bool(known) and fingerprint_of(record, codec.record_summary(row)) in known
 
     def check_header(self, record: bytes, row: bytes) -> None:
         """Checks what a read learns from a record without its value. Raises RequestError.
@@ -323,6 +368,8 @@ class ReadVerifier:
             self.check_value(record, row)  # Such a row still has the digest of its value.
             return
         commit_ts, version = decode_record_suffix(record)
+        if self._has_matched(commit_ts, record, row):
+            return
         key = record[:-SUFFIX_BYTES]
         if not self._was_committed(key, (version, commit_ts, *codec.decode_record_header(row))):
             fault = f"version {version} of key {{}} is not what was committed"
@@ -336,9 +383,10 @@ class ReadVerifier:
             raise self._found(agent_id, self._last, str(error)) from None
         is_intact = (
             self._rows.get(Table.EVENTS, u64(commit_ts)) == row
-            and self._commit(commit_ts) is not _FORGED
+            and (commit := self._committed.commit(commit_ts)) is not FORGED
+            and not commit.lacks_seal
         )
-        if not is_intact and not self._is_compacted(commit_ts):
+        if not is_intact and not self._committed.is_compacted(commit_ts):
             raise self._found(agent_id, min(commit_ts, self._last), "an event has the wrong hash")
 
     def check_index_row(self, key: bytes, row: bytes | None) -> None:
@@ -349,14 +397,17 @@ class ReadVerifier:
         latest = None if row is None else codec.decode_latest(row)
         # For a key that was written after this view, the read looks at the records instead.
         if latest is None or latest[1] <= self._last:
-            self._check_is_newest(key, latest)
+            record = self._check_is_newest(key, latest)
+            if latest and record and self._has_matched(latest[1], *record):
+                return
         if latest is None:
             return
         if not self._was_committed(key, with_committed_kind(self._rows, key, latest)):
             fault = f"version {latest[0]} of key {{}} is not what was committed"
             raise self._found_in_key(key, min(latest[1], self._last), fault)
 
-    def _check_is_newest(self, key: bytes, latest: Latest | None) -> None:
+    def _check_is_newest(self, key: bytes, latest: Latest | None) -> Row | None:
+        """Returns the key's newest record, if `latest` describes it as it was written."""
         record = self._rows.first(Table.RECORDS, record_key(key, self._last))
         stored: Latest | None = None
         if record is not None and record[0].startswith(key):
@@ -367,6 +418,7 @@ class ReadVerifier:
             version, commit_ts, _, _ = stored or latest or (0, 0, 0, 0)
             fault = f"version {version} of key {{}} is not indexed as its latest"
             raise self._found_in_key(key, commit_ts, fault)
+        return record if record and stored == latest and codec.has_value(record[1]) else None
 
     def _was_committed(self, key: bytes, latest: Latest) -> bool:
         version, commit_ts, kind, committed_at_us = latest
@@ -378,7 +430,7 @@ class ReadVerifier:
         if kind == _TOMBSTONE and self._was_deleted_by_erasure(key, commit_ts):
             return True
         record = record_key(key, commit_ts, version)
-        return self._is_compacted(commit_ts) and is_value_gone(self._rows, record)
+        return self._committed.is_compacted(commit_ts) and is_value_gone(self._rows, record)
 
     def _was_deleted_by_erasure(self, key: bytes, commit_ts: int) -> bool:
         """An erasure deletes keys that its event does not name."""
@@ -409,7 +461,7 @@ class ReadVerifier:
         # Versions skip numbers if a new generation has started since.
         if version == expected or next_removal(self._rows, agent_of(key), self._last):
             return
-        if not self._may_be_trimmed():
+        if not self._committed.may_be_trimmed():
             raise self._found_in_key(key, at, f"version {expected} of key {{}} is missing")
 
     def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError:
@@ -418,53 +470,15 @@ class ReadVerifier:
 
     def _committed_summary(self, key: bytes, commit_ts: int, version: int) -> bytes:
         """Returns the header and digest that a commit gave a version; empty if it has none."""
-        commit = self._commit(commit_ts)
+        commit = self._committed.commit(commit_ts)
         namespace, agent_id, name = names(key)
         operation = commit.operations.get((namespace, agent_id, name, version))
         if operation is None:
             return b""
+        # The whole check has seen the seal, so later damage to the next event concerns others.
+        if commit.lacks_seal and not self._verified.has_passed((namespace, agent_id)):
+            return b""
         return codec.encode_record_header(operation.kind, commit.committed_at_us) + operation.digest
-
-    def _commit(self, commit_ts: int) -> _Commit:
-        """Returns what a commit wrote; nothing if its event is forged."""
-        commit = self._commits.get(commit_ts)
-        if commit is None:
-            if len(self._commits) == _CACHED_COMMITS_MAX:
-                self._commits.clear()
-            commit = self._commits[commit_ts] = self._read_commit(commit_ts)
-        return commit
-
-    def _read_commit(self, commit_ts: int) -> _Commit:
-        try:
-            row = self._events.row(commit_ts)
-            body = codec.decode_event(row)
-        except (CodecError, MissingRowError):
-            return _FORGED
-        if not self._follows_previous(commit_ts, row) and not self._is_compacted(commit_ts - 1):
-            return _FORGED
-        if self.checks_index_rows and commit_ts <= self._last:
-            verification = Verification(self._events, self._rows)
-            if not verification.is_linked_to_next(commit_ts, self._last, self._head):
-                return _FORGED
-        operations = {
-            (each.namespace, each.agent_id, each.key, each.version): each
-            for each in body.operations
-        }
-        return _Commit(body.committed_at_us, operations)
-
-    def _follows_previous(self, commit_ts: int, row: bytes) -> bool:
-        try:
-            previous_hash = self._events.hash_at(commit_ts - 1)
-        except MissingRowError:
-            return False
-        return event_hash(previous_hash, row[HASH_BYTES:]) == row[:HASH_BYTES]
-
-    def _is_compacted(self, commit_ts: int) -> bool:
-        return self._may_be_trimmed() and compacted_range_at(self._rows, commit_ts) is not None
-
-    def _may_be_trimmed(self) -> bool:
-        """The first retention rule may have been set, and have trimmed, since the view opened."""
-        return self._lineage.trims or watermark_of(self._rows, EVERYTHING).events > 0
 
     def _found_in_key(self, key: bytes, commit_ts: int, fault: str) -> RequestError:
         """Like `_found`. `fault` contains {} in place of the key's name."""

@@ -1,4 +1,7 @@
-"""Reads the records of many neighbouring keys.
+"""Reads and verifies the records of many neighbouring keys, a list at a time.
+
+It only accepts a record that is the newest of its key, agrees with its index row, and was written
+by an event. For any other, `Records.record` decides what it means.
 
 Stepping an iterator takes less than half the time of a lookup, and leaves the row cache to others.
 """
@@ -7,66 +10,91 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from statehouse_server.core import codec
-from statehouse_server.core.keys import Table, record_key
-from statehouse_server.core.model import Record
+from statehouse_server.core.codec import encode_record_header, record_parts
+from statehouse_server.core.keys import Table, agent_of, record_key, record_suffix, terminated
+from statehouse_server.core.model import Kind
+from statehouse_server.core.pages import PageRow
 from statehouse_server.core.pauses import Pause
-from statehouse_server.storage.mvcc.records import Records, VersionRef
-from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.mvcc.records import Records, Verifier, VersionRef
+from statehouse_server.storage.table_rows import Row, Rows
 
 _KEYS_PER_BATCH: Final = 64
-_KEYS_PER_PAUSE: Final = 16
 _BYTES_PER_ITERATOR: Final = 128 * 1024
 """These are read without a pause, which must take no longer than scoring a batch of vectors."""
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
+_NO_ROW: Final = b"", b""
+
+KeyEntry = tuple[str, VersionRef]
+"""As `Records.live` yields them."""
 
 
-def read_in_bulk(
-    rows: Rows,
-    records: Records,
-    entries: Iterable[tuple[str, VersionRef] | Pause],
-    reverse: bool = False,
-) -> Iterator[Record | Pause]:
-    """Yields the record of each entry of `Records.live`."""
-    batch: list[tuple[str, VersionRef]] = []
-    for entry in entries:
-        if entry is None:
+class BulkReader:
+    """Turns keys into rows, in a view whose last commit is `last`."""
+
+    def __init__(self, rows: Rows, records: Records, verifier: Verifier, last: int) -> None:
+        self._rows = rows
+        self._records = records
+        self._verifier = verifier
+        self._newest = record_key(b"", last)
+
+    def read(
+        self, entries: Iterable[KeyEntry | Pause], heir: bytes = b""
+    ) -> Iterator[PageRow | Pause]:
+        """`heir` is the key of the fork whose rows they are, if they may be inherited."""
+        batch: list[KeyEntry] = []
+        for entry in entries:
+            if entry is None:
+                yield None
+            elif entry[1][2] is not None:
+                # An entry of a past state comes with its row, which is too large to hold on to.
+                yield from self._drain(batch, heir)
+                yield self._read_one(*entry, heir)
+                yield None
+            else:
+                batch.append(entry)
+                if len(batch) == _KEYS_PER_BATCH:
+                    yield from self._drain(batch, heir)
+        yield from self._drain(batch, heir)
+
+    def _drain(self, batch: list[KeyEntry], heir: bytes) -> Iterator[PageRow | Pause]:
+        """Holds no iterator while the caller waits: that would keep erased values, on disk too."""
+        while batch:
+            rows, records = self._read_first(batch, heir)
+            commits = [row.commit_ts for row in rows]
+            start = 0
+            for index in (yield from self._verifier.unconfirmed(commits, records)):
+                yield from rows[start:index]
+                key, ref = batch[index]
+                if self._verifier.checks_index_rows:
+                    self._verifier.check_index_row(ref[0], codec.encode_latest(*ref[1]))
+                yield self._read_one(key, ref, heir)
+                yield None
+                start = index + 1
+            yield from rows[start:]
+            del batch[: len(rows)]
             yield None
-            continue
-        batch.append(entry)
-        # An entry of a past state may come with its row, which is too large to hold on to.
-        has_row = entry[1][2] is not None
-        if has_row or len(batch) == _KEYS_PER_BATCH:
-            yield from _read(rows, records, batch, reverse)
-            batch = []
-        elif len(batch) % _KEYS_PER_PAUSE == 0:
-            yield None
-    yield from _read(rows, records, batch, reverse)
 
+    def _read_first(
+        self, batch: list[KeyEntry], heir: bytes
+    ) -> tuple[list[PageRow], list[Row | None]]:
+        """Returns unverified rows, and the record of each if it agrees with the index."""
+        first, newest = self._rows.snapshot(Table.RECORDS), self._newest
+        rows, records, size_bytes = [], list[Row | None](), 0
+        for key, (prefix, (version, commit_ts, kind, time_us), _) in batch:
+            record, row = found = first(prefix + newest) or _NO_ROW
+            is_indexed = (
+                record == prefix + record_suffix(commit_ts, version)
+                and row.startswith(encode_record_header(kind, time_us))
+                and codec.has_value(row)
+            )
+            records.append(found if is_indexed else None)
+            row_key = heir + terminated(key) if heir else prefix
+            value, attachment = record_parts(row)
+            rows.append(PageRow(row_key, key, kind, value, attachment, version, commit_ts, time_us))
+            if (size_bytes := size_bytes + len(row)) >= _BYTES_PER_ITERATOR:
+                break
+        return rows, records
 
-def _read(
-    rows: Rows, records: Records, batch: list[tuple[str, VersionRef]], reverse: bool
-) -> Iterator[Record]:
-    """Holds no iterator while the caller waits: that would keep erased values, on disk too."""
-    while batch:
-        first_records = _read_first(rows, records, batch, reverse)
-        batch = batch[len(first_records) :]
-        yield from first_records
-
-
-def _read_first(
-    rows: Rows, records: Records, batch: list[tuple[str, VersionRef]], reverse: bool
-) -> list[Record]:
-    unread = (ref for _, ref in batch if ref[2] is None)
-    row_keys = (record_key(prefix, latest[1], latest[0]) for prefix, latest, _ in unread)
-    found = rows.get_many(Table.RECORDS, row_keys, reverse)
-    first_records, size_bytes = [], 0
-    for key, (prefix, latest, row) in batch:
-        if row is None:
-            row = next(found)
-            # `record` reads a row that was erased or trimmed again, and knows what that means.
-            if row is not None and codec.decode_record_header(row)[0] != latest[2]:
-                row = None
-        first_records.append(records.record(key, (prefix, latest, row)))
-        size_bytes += len(row or b"")
-        if size_bytes >= _BYTES_PER_ITERATOR:
-            break
-    return first_records
+    def _read_one(self, key: str, ref: VersionRef, heir: bytes) -> PageRow | None:
+        record = self._records.record(key, ref)
+        return None if record.kind == _TOMBSTONE else PageRow.of(heir or agent_of(ref[0]), record)

@@ -11,8 +11,10 @@ import msgspec
 from statehouse_proto.v2.state_pb2 import ScanRequest
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.pages import Scope
+from statehouse_server.node.pool_filler import PoolFiller
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.services.selections.source import Source
+from statehouse_server.storage.integrity.verified_agents import VerifiedAgents
 
 from tests.helpers.served_node import fork, operation, rule, run, serving
 
@@ -82,10 +84,11 @@ class RandomStore:
         if len(self.agents_at) % 12 == 0:
             await served.commit(rule("s/", versions=random.choice([1, 2])))
             await trim(served, self.clock)
-        elif roll < 0.75 or not existing:
+        elif roll < 0.7 or not existing:
             keys = random.sample(KEYS, random.choice([1, 1, 2, 12]))
-            await served.commit(*(self._write(agent_id, key) for key in keys))
-            existing.add(agent_id)
+            agents = [random.choice([agent_id, agent_id, random.choice(AGENTS)]) for _ in keys]
+            await served.commit(*map(self._write, agents, keys))
+            existing.update(agents)
         elif agent_id not in existing:
             await served.commit(fork(agent_id, random.choice(sorted(existing)), last))
             existing.add(agent_id)
@@ -93,7 +96,8 @@ class RandomStore:
             await served.commit(change(agent_id, removal={}))
             existing.remove(agent_id)
         else:
-            await erase(served, agent_id, **random.choice([{"prefix": "x/"}, {"key": ":1"}]))
+            erasures = [{"prefix": "x/"}, {"key": ":1"}, {"prefix": "z/", "before": last // 2}]
+            await erase(served, agent_id, **random.choice(erasures))
         self.agents_at[served.files.store.head.commit_ts] = existing
 
     def _write(self, agent_id, key):
@@ -108,6 +112,13 @@ class RandomStore:
         content = {"json": json.dumps(value).encode()}
         content["attachment"] = msgspec.msgpack.encode(attachment)
         return operation(agent_id, key, None) | {"value": content}
+
+    def disturb_the_pool(self):
+        """Does what a node does by itself: it fills the pool, and forgets its checks."""
+        store, agent_id = self.served.files.store, self.random.choice(AGENTS)
+        if self.random.random() < 0.2:
+            store.verified_agents = VerifiedAgents()
+        list(PoolFiller(store, None)._steps([Scope("ns", agent_id)]))
 
     def advance_paused_reads(self):
         """Reads that began before some of the changes must not leave outdated pages."""

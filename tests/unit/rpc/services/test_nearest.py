@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from statehouse_proto.v2.state_pb2 import NearestResponse, Selected
 from statehouse_server.core import limits
+from statehouse_server.core.pages import AgentScan, Scope
 from statehouse_server.rpc.services.selections import service
-from statehouse_server.storage.mvcc.bulk_reads import read_in_bulk
-from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 
 from tests.helpers.served_node import fork, operation
 from tests.unit.rpc.services.selection_support import cosine, on_a_node, packed
@@ -168,11 +167,12 @@ async def test_a_record_that_is_erased_during_the_scan_is_not_ranked(served):
     large = record("a large one", value="x" * 300_000)
     await served.commit(large, record("erased", (1, 0)), record("kept", (1, 1)))
     with served.files.store.view() as view:
-        entries = view._records.live("ns", "a", PrefixScan(""), view.commit_ts)
-        records = read_in_bulk(view._rows, view._records, entries)
-        assert next(records).key == "a large one"  # It has found all keys, and read no further.
+        rows = filter(
+            None, view.page_reader(view.commit_ts)._rows.of_agent(AgentScan(Scope("ns", "a")))
+        )
+        assert next(rows).key == "a large one"  # It has found all keys, and read no further.
         erasure = {"erasure": {"key": "erased"}}
         await served.commit({"namespace": "ns", "agent_id": "a", "system_change": erasure})
         while served.files.store.head.erasures:
             await asyncio.sleep(0.01)
-        assert [(each.key, each.erased) for each in records] == [("erased", True), ("kept", False)]
+        assert [row.key for row in rows] == ["kept"]

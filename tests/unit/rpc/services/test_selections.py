@@ -3,6 +3,7 @@
 import json
 import tracemalloc
 from random import Random
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -11,8 +12,9 @@ from statehouse._shared.selection import conditions, store_items, words
 from statehouse_proto.v2.state_pb2 import ScanResponse
 from statehouse_server.core.keys import Table
 from statehouse_server.core.pages import Scope
-from statehouse_server.rpc.services.selections import filters
-from statehouse_server.storage import page_pool, pages
+from statehouse_server.rpc.services.selections import filters, page_words
+from statehouse_server.storage import page_pool, pages, scope_rows
+from statehouse_server.storage.integrity import verified_reads
 
 from tests.helpers.served_node import (
     SERVICES,
@@ -200,8 +202,9 @@ def sorted_by_n(rows, descending):
 def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 5)
     monkeypatch.setattr(pages, "_PAGE_PATHS", 3)
-    monkeypatch.setattr(pages, "_SMALL_SCOPE_KEYS", 3)
+    monkeypatch.setattr(scope_rows, "_SMALL_SCOPE_KEYS", 3)
     monkeypatch.setattr(pages, "_REREAD_KEYS_MAX", 1)
+    monkeypatch.setattr(verified_reads, "_OTHER_OPERATIONS_MAX", 1)
     monkeypatch.setattr(page_pool, "_MARKS_MAX", 3)
     monkeypatch.setattr(page_pool, "_LOGGED_WRITES_MAX", 30)
     clock = [1_700_000_000_000_000]
@@ -214,6 +217,7 @@ def test_selections_agree_with_scans(tmp_path, monkeypatch, seed, pool_bytes):
                 clock.append(clock[-1] + 1)
                 await trial.change()
                 trial.advance_paused_reads()
+                trial.disturb_the_pool()
                 for _ in range(3):
                     await trial.compare()
                 assert pool.size_bytes <= pool_bytes
@@ -258,6 +262,23 @@ async def test_a_write_costs_the_next_selection_one_row(served):
     assert keys_of(await select(served, conditions=wanted, limit=9)) == ["k300x"]
     before = await select(served, at=first.commit_ts - 1, conditions=wanted, limit=9)
     assert (keys_of(before), counts.misses) == (["k007"], misses)
+
+
+@on_a_node
+async def test_a_write_costs_the_next_keyword_search_one_text(served):
+    async def search(query):
+        with patch.object(page_words, "_text_of", wraps=page_words._text_of) as text_of:
+            return keys_of(await select(served, keywords=query, limit=999)), text_of.call_count
+
+    await served.commit(*(("a", f"k{n:03}", '"tea"') for n in range(600)))
+    assert (await search("tea"))[1] == 600
+    for n in range(0, 600, 30):
+        writes = (f"k{n:03}", '"cake"'), (f"k{n + 1:03}", None), (f"k{n:03}x", '"cakes"')
+        await served.commit(*(("a", *each) for each in writes))
+        await select(served, count=True)  # Another search refreshes the page first.
+        keys, texts_read = await search("cake")
+        assert (len(keys), texts_read) == (n // 15 + 2, 2)
+    assert len((await search("tea"))[0]) == 560
 
 
 def test_a_pooled_page_does_not_serve_a_version_that_was_trimmed_since(tmp_path):

@@ -1,8 +1,7 @@
 """Verified reads reject history that was altered or removed."""
 
-import sys
+import tracemalloc
 from contextlib import closing
-from hashlib import sha256
 
 import pytest
 from statehouse_server.core import codec
@@ -10,7 +9,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork, Removal, Rule
-from statehouse_server.storage.integrity import large_agents, verified_agents
+from statehouse_server.storage.integrity import event_summaries, large_agents
 
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, system_operation, write
@@ -191,8 +190,9 @@ def events_of_values_read(store):
     """Returns how many events a read examines: for each of two values, its own and the previous."""
     with store.view() as view:
         assert not any(view.verify_agent("default", "a"))
-        commits_read, event = set(), view._events.row
-        view._events.row = lambda commit_ts: commits_read.add(commit_ts) or event(commit_ts)
+        commits_read, committed = set(), view._verifier._committed
+        event = committed._row
+        committed._row = lambda commit_ts: commits_read.add(commit_ts) or event(commit_ts)
         assert view.get("default", "a", "k").value == b"4"
         assert view.get("default", "a", "once").value == b"2"
         return len(commits_read)
@@ -248,17 +248,20 @@ def test_verified_records_are_forgotten_with_their_database(store, tmp_path):
     assert events_of_values_read(store) == 4
 
 
-def test_verified_records_take_at_most_32_mib():
-    verified, peak_bytes = verified_agents.VerifiedAgents(), 0
-    for number in range(verified_agents.RECORDS_MAX + 100):
-        fingerprint = sha256(u64(number)).digest()
-        verified.remember_record(fingerprint)
-        allocated_bytes = -(-sys.getsizeof(fingerprint) // 16) * 16
-        records = verified._records
-        peak_bytes = max(peak_bytes, sys.getsizeof(records) + len(records) * allocated_bytes)
-    assert peak_bytes <= 32 * 2**20
-    assert verified.is_record_verified(fingerprint)
-    assert not verified.is_record_verified(sha256(u64(0)).digest())
+@pytest.mark.parametrize("records", [1, 100])
+def test_verified_records_take_bounded_memory(monkeypatch, records):
+    monkeypatch.setattr(event_summaries, "SUMMARY_BYTES_MAX", bytes_max := 2**20)
+    summaries, peak_bytes = event_summaries.EventSummaries(), 0
+    tracemalloc.start()
+    try:
+        for commit_ts in range(1000, 20_000):
+            summaries.keep(summaries.unsealed, commit_ts, u64(commit_ts) * 2 * records)
+            peak_bytes = max(peak_bytes, tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert bytes_max / 2 < peak_bytes <= 1.01 * bytes_max
+    assert commit_ts in summaries.unsealed
+    assert 1000 not in summaries.unsealed
 
 
 def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):

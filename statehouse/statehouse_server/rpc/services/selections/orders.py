@@ -120,7 +120,7 @@ class _Newest:
     def _recent_rows(self, scope: Scope, limit: int) -> Iterator[list[PageRow] | Pause]:
         rows, size_bytes = [], 0
         source, agent = self._source, agent_key(scope.namespace, scope.agent_id)
-        yield from source.view.verify_agent(scope.namespace, scope.agent_id)
+        yield from source.reader.prepare(scope)
         for record in source.view.recent_keys(*scope[:3], source.at, limit):
             if record is not None and record.kind != Kind.TOMBSTONE:
                 rows.append(row := PageRow.of(agent, record))

@@ -109,6 +109,7 @@ class _Reply:
                 if self._request.verified.commit_ts:
                     query = Query(namespace=namespace, agent_id=agent_id)
                     yield from self._reads.verification_steps(self._view, self._request, [query])
+                yield from self._source.reader.check_agent_of(part.row_key)
             yield self._read(agent_id, key, part.is_untested)
 
     def _read(self, agent_id: str, key: str, is_untested: bool) -> _Found | None:
