@@ -1,6 +1,6 @@
 # Tests of the alerts about expiry. They span over a day, so they evaluate the rules less often.
 rule_files: [alerts.yml, expiry_alerts.yml]
-evaluation_interval: 1m
+evaluation_interval: 10m
 tests:
   - name: the node restarts after expiry in two namespaces, and only one job runs again
     interval: 1h
