@@ -1,8 +1,12 @@
 """The data that each release wrote, which all later releases must read. See freeze.py."""
 
 import dataclasses
+import functools
+import io
 import json
+import lzma
 import os
+import shlex
 import tarfile
 import time
 from collections.abc import Iterator, Mapping
@@ -14,6 +18,7 @@ from typing import Any
 import pytest
 
 from statehouse import Statehouse, conversations
+from tests.helpers import forking
 from tests.helpers.embeddings import EMBEDDER
 
 DIRECTORY = Path(__file__).parents[1] / "data" / "formats"
@@ -41,6 +46,11 @@ import time
 real_time_ns = time.time_ns
 time.time_ns = lambda: real_time_ns() + {offset_ns}
 """
+_RUN_EMBEDDED_NODE = """\
+import runpy, sys
+del sys.argv[1:4]  # -P -m statehouse_server.embedded
+runpy.run_module("statehouse_server.embedded", run_name="__main__", alter_sys=True)
+"""
 
 
 def releases_since(release: str) -> list[Any]:
@@ -53,12 +63,17 @@ def releases_since(release: str) -> list[Any]:
     return [pytest.param(name, marks=pytest.mark.slow if name in slow else ()) for name in releases]
 
 
+@functools.lru_cache(maxsize=2)
+def _archive(release: str) -> bytes:
+    return lzma.decompress((DIRECTORY / release / "data.tar.xz").read_bytes())
+
+
 class Frozen:
     """A copy of a release's archive, which a test may change."""
 
     def __init__(self, release: str, path: Path) -> None:
         self.path = path
-        with tarfile.open(DIRECTORY / release / "data.tar.xz") as archive:
+        with tarfile.open(fileobj=io.BytesIO(_archive(release))) as archive:
             archive.extractall(path, filter="tar")
         self.facts = self.json("facts.json")
         self.written_at = datetime.fromisoformat(self.facts["written_at"])
@@ -68,11 +83,30 @@ class Frozen:
 
     def set_clock(self, monkeypatch: Any, later: timedelta = timedelta(minutes=1)) -> None:
         """Make the data this old, whatever today's date is."""
-        set_clock(monkeypatch, self.path / "clock", self.written_at + later)
+        directory = set_clock(monkeypatch, self.path / "clock", self.written_at + later)
+        if forking.is_enabled:
+            monkeypatch.setenv("STATEHOUSE_PYTHON", str(_write_forking_python(directory)))
 
 
-def set_clock(monkeypatch: Any, scratch: Path, now: datetime, startup_code: str = "") -> None:
-    """Set the wall clock of this process, and of the Python processes that it starts."""
+def _write_forking_python(directory: Path) -> Path:
+    """Return a program that forks an embedded node with the clock in this directory.
+
+    A fork cannot have a PYTHONPATH of its own, so it runs the clock's module itself.
+    """
+    code = (directory / "sitecustomize.py").read_text() + _RUN_EMBEDDED_NODE
+    python = str(forking.commands() / "python")
+    command = [python, "-P", "-c", forking.script("statehouse_server.embedded", code)]
+    program = directory / "python"
+    program.write_text(f'#!/bin/sh\nunset PYTHONPATH\nexec {shlex.join(command)} "$@"\n')
+    program.chmod(0o755)
+    return program
+
+
+def set_clock(monkeypatch: Any, scratch: Path, now: datetime, startup_code: str = "") -> Path:
+    """Set the wall clock of this process, and of the Python processes that it starts.
+
+    Returns the directory that it adds to their PYTHONPATH.
+    """
     offset_ns = int(now.timestamp() * 1e9) - _real_time_ns()
     monkeypatch.setattr(time, "time_ns", lambda: _real_time_ns() + offset_ns)
     # A new directory each time, because Python would reuse the bytecode of an equally large file.
@@ -80,6 +114,7 @@ def set_clock(monkeypatch: Any, scratch: Path, now: datetime, startup_code: str 
     directory.mkdir(parents=True)
     (directory / "sitecustomize.py").write_text(_CLOCK.format(offset_ns=offset_ns) + startup_code)
     monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+    return directory
 
 
 def contents(client: Statehouse) -> dict[str, Any]:
