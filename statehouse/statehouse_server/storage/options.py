@@ -115,6 +115,8 @@ def database(create: bool, wal_directory: Path | None = None) -> Options:
     options.set_max_background_jobs(2)
     options.set_max_manifest_file_size(_MANIFEST_BYTES)
     options.set_max_open_files(_OPEN_FILES)
+    # RocksDB would start 15 threads for each table, although it opens only a few files at once.
+    options.set_max_file_opening_threads(1)
     options.set_bytes_per_sync(1024 * 1024)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(_LOG_FILE_BYTES)

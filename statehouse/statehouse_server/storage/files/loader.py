@@ -39,9 +39,9 @@ from statehouse_server.storage.table_rows import (
 _log = Log("storage")
 
 
-def make_database(directory: StoreDirectory) -> None:
-    """Creates the first database; it is not used until the directory marks it ready."""
-    database = Database(directory.database, create=True)
+def make_database(directory: StoreDirectory, reserve_bytes: int) -> tuple[Database, State, bytes]:
+    """Creates the first database, and marks it ready. The result is that of `open_database`."""
+    database = Database(directory.database, create=True, reserve_bytes=reserve_bytes)
     puts = [
         (Table.META, META_FORMAT, str(STORE_FORMAT).encode()),
         (Table.META, META_STATE, codec.encode_state(State(0, 0, Head()))),
@@ -49,10 +49,13 @@ def make_database(directory: StoreDirectory) -> None:
     ]
     try:
         database.write(puts, [])
-        database.sync()
-    finally:
+        # The state without the write-ahead log must have these rows too: see `examine`.
+        database.flush()
+        directory.mark_ready()
+        return database, *_read(database, 0)
+    except BaseException:
         database.release()
-    directory.mark_ready()
+        raise
 
 
 def open_database(
