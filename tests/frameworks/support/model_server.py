@@ -38,13 +38,6 @@ class ModelServer(Provider):
         }
         """The variables that point LangChain's models at this server."""
 
-    def serve_forever(self, poll_interval: float = 0.01) -> None:
-        super().serve_forever(poll_interval)
-
-    def __exit__(self, *_: object) -> None:
-        self.shutdown()
-        self.server_close()
-
 
 class _JudgingHandler(Handler):
     server: ModelServer

@@ -266,7 +266,6 @@ def test_a_prompt_that_gemini_blocked_shows_the_reason(saver, follow, monkeypatc
     monkeypatch.setitem(provider.RESPONSE_BUILDERS, "models", lambda _: blocked)
     with provider.Provider() as server:
         say(create_agent(gemini(server), checkpointer=saver), FACT)
-        server.shutdown()
     assert "call 1; the provider blocked the prompt (PROHIBITED_CONTENT) answer" in follow()
 
 
