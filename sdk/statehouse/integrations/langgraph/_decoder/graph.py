@@ -105,6 +105,9 @@ class Checkpoint:
     id: str
     commit_ts: int = 0
     created_at: datetime | None = None
+    """By the application's clock."""
+    committed_at: datetime | None = None
+    """By the node's clock."""
     parent_id: str | None = None
     descriptors: dict[str, Descriptor] = field(default_factory=dict)
     """How each channel's value is stored."""
@@ -217,7 +220,7 @@ class Task:
     path: str
     commit_ts: int
     ended_at: datetime | None
-    """None if it was imported: LangGraph stores no time with a result."""
+    """By the node's clock. None if it was imported: LangGraph stores no time with a result."""
     writes: list[tuple[str, Any]]
     """Channels and decoded values, including errors and interrupts."""
     node: str = ""
@@ -627,6 +630,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             id=checkpoint_id,
             commit_ts=row.commit_ts,
             created_at=as_time(record.ts) or time_of_id(checkpoint_id),
+            committed_at=row.committed_at,
             parent_id=record.parent,
             descriptors=record.values,
             versions=as_dict(record.channel_versions),

@@ -405,7 +405,7 @@ class StepBuilder:
                 # The time of the resuming call is not stored, and waiting is not part of a run.
                 starts_run, started_at, attempted = True, None, set()
             attempted.add(task.id)
-            started_at = started_at or _ended_at(task, child)
+            started_at = started_at or _ended_at(task, transition)
             step = self._task_step(transition, parent, task)
             steps.append(replace(step, started_at=started_at, starts_run=starts_run))
             starts_run = False
@@ -439,7 +439,7 @@ class StepBuilder:
             commit_ts=task.commit_ts,
             name=node,
             status=status,
-            ended_at=_ended_at(task, child),
+            ended_at=_ended_at(task, transition),
             updates=updates,
             error="".join(map(error_text, task.values(ERROR))),
             interrupts=tuple(questions),
@@ -800,11 +800,42 @@ def _status(task: Task) -> Status:
     return "interrupted" if task.values(INTERRUPT) else "completed"
 
 
-def _ended_at(task: Task, child: Checkpoint | None) -> datetime | None:
-    """Return the earliest time by which a task is known to have ended."""
-    is_applied = child is not None and child.source == "loop" and _status(task) == "completed"
-    times = task.ended_at, child.created_at if child and is_applied else None
-    return min(filter(None, times), default=None)
+def _ended_at(task: Task, transition: Transition) -> datetime | None:
+    """Return when a task ended, by the clock that its run's checkpoints have.
+
+    Only the node's clock has timed the task, and it may differ from the application's. So that time
+    counts only as a distance from another commit, whose time is known by both clocks.
+    """
+    parent, child = transition.parent, transition.child
+    if child is not None and child.source != "loop":
+        child = None
+    applied_at = child.created_at if child and _status(task) == "completed" else None
+    if task.ended_at is None or parent is None:
+        return applied_at
+    times = [item.ended_at for item in transition.tasks]
+    is_plain = all(times) and all(_status(item) == "completed" for item in transition.tasks)
+    if child and is_plain and not _was_resumed(parent, child):
+        # A checkpoint is created as soon as the last of its tasks has ended.
+        known = child.created_at, max(filter(None, times))
+    elif child and (not all(times) or _is_nearer(task.ended_at, child, parent)):
+        known = child.created_at, child.committed_at
+    elif all(times):
+        known = parent.created_at, parent.committed_at
+    else:  # The parent was imported, so its commit says nothing about the clocks.
+        return task.ended_at
+    by_application, by_node = known
+    if by_application is None or by_node is None:
+        return task.ended_at
+    ended_at = by_application + (task.ended_at - by_node)
+    ended_at = max(ended_at, parent.created_at or ended_at)
+    return min(ended_at, applied_at or ended_at)
+
+
+def _is_nearer(time: datetime, first: Checkpoint, second: Checkpoint) -> bool:
+    """Return whether the first checkpoint was committed nearer to a time than the second."""
+    if first.committed_at is None or second.committed_at is None:
+        return False
+    return abs(first.committed_at - time) < abs(second.committed_at - time)
 
 
 def _is_node_write(checkpoint: Checkpoint, channel: str, value: Any) -> bool:
