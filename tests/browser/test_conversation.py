@@ -108,6 +108,22 @@ def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_thre
     expect(page.locator(".reader").last).to_contain_text("refunded $450")
 
 
+@pytest.mark.slow
+def test_back_from_a_new_fork_leads_to_its_code(open_console, client, agent_id):
+    chat = Chat(agent_id, client)
+    chat.append({"role": "user", "content": "Where is my parcel?"})
+    page = open_console(f"/agent?id={chat.agent_id}")
+    page.get_by_role("link", name="Fork from here…").click()
+    page.get_by_label("Name of the new thread").fill(f"{agent_id}-trial")
+    page.get_by_label("Reason").fill("to see")
+    page.get_by_role("button", name="Fork", exact=True).click()
+    code = page.locator("pre.code").inner_text()
+    page.get_by_role("link", name="Compare with the original").click()
+    page.wait_for_url("**/compare?*")
+    page.go_back()
+    expect(page.locator("pre.code")).to_have_text(code)
+
+
 def test_failures_and_pending_approvals_stand_out(open_console):
     page = open_console("/inbox")
     expect(page.locator(".stop .thread-id")).to_have_text(["erin", "dave"])

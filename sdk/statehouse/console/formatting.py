@@ -37,6 +37,7 @@ KEYS_SHOWN: Final = 40
 MESSAGES_SHOWN: Final = 50
 """Maximum number of messages shown for one step."""
 HUE_COUNT: Final = 8
+_SPACES: Final = re.compile(" {2,}")
 _UNSEEN_SPACE: Final = re.compile(r"(?<![^/ ]) | (?![^/ ])")
 _INVISIBLE_CHARACTERS: Final = re.compile(
     "[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]"
@@ -66,6 +67,11 @@ def with_visible_spaces(name: str) -> str:
     return _UNSEEN_SPACE.sub("%20", name)
 
 
+def with_spaces(text: str) -> Markup:
+    """Escape a text, and keep a browser from collapsing its runs of spaces."""
+    return Markup(_SPACES.sub(r'<span class="spaces">\g<0></span>', str(escape(text))))
+
+
 def _escape_character(match: re.Match[str]) -> str:
     return f"\\u{ord(match[0]):04x}"
 
@@ -83,7 +89,7 @@ def line(value: Any, width: int = LINE_WIDTH) -> Markup:
             return Markup("<em>{} of bytes</em>").format(size_text(value.size_bytes))
         if not value.start:
             return Markup("<em>{} of JSON</em>").format(size_text(value.size_bytes))
-        return escape(value.start[:width]) + "…"
+        return with_spaces(value.start[:width]) + "…"
     parts: list[Markup] = []
     remaining = width
     for is_name, text in _parts(value, width):
@@ -92,7 +98,7 @@ def line(value: Any, width: int = LINE_WIDTH) -> Markup:
             if not parts[-1].endswith("…"):
                 parts.append(Markup("…"))
             break
-        parts.append(Markup("<i>{}</i>").format(text) if is_name else escape(text))
+        parts.append(Markup("<i>{}</i>").format(text) if is_name else with_spaces(text))
         remaining -= len(text)
     return Markup("").join(parts)
 
@@ -309,10 +315,13 @@ def figures(totals: Totals) -> Figures:
     cost = dollars(totals.cost.dollars) if totals.cost else ""
     if totals.cost and (totals.cost.is_lower_bound or totals.lacks_calls):
         cost = "" if cost.startswith("<") else f"≥ {cost}"  # "≥ < $0.0001" would say nothing.
+    tokens = f"{calls_bound}{totals.tokens:,}" if totals.tokens or totals.cached_replies else ""
+    if totals.cached_replies:
+        tokens += f" ({totals.cached_replies:,} cached)"
     return Figures(
         steps=f"{steps_bound}{totals.steps:,}" if totals.steps else "",
         duration=time_bound + span(totals.duration.total_seconds()) if totals.duration else "",
-        tokens=f"{calls_bound}{totals.tokens:,}" if totals.tokens else "",
+        tokens=tokens,
         cost=cost,
     )
 

@@ -205,6 +205,8 @@ def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
 
 async def redirect(context: RequestContext, commit_ts: int | None, address: str) -> Response:
     """Return a redirect to a page that shows the result of a commit."""
+    if commit_ts is None:  # The form is shown again, with this.
+        raise InvalidRequestError("there was nothing to change, so nothing was written")
     await wait_until_visible(context, commit_ts)
     return RedirectResponse(address, 303)
 

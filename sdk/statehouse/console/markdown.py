@@ -6,13 +6,15 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock
+from markdown_it.rules_block.table import escapedSplit, getLine, table
 from markdown_it.token import Token
 from markupsafe import Markup
 
 from statehouse._values.text_matching import as_read
 from statehouse.console import budget
 from statehouse.console.content import content_address
-from statehouse.console.formatting import TEXT_LENGTH_MAX
+from statehouse.console.formatting import TEXT_LENGTH_MAX, with_spaces
 from statehouse.console.markdown_budget import CHARACTERS_PER_STEP, count_steps
 from statehouse.conversations import Message
 from statehouse.conversations._formats.images import MARKER
@@ -136,12 +138,46 @@ def _render_cell(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -
     return f'<{tokens[index].tag} class="align-{alignment or "left"}">'
 
 
+def _render_text(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    return str(with_spaces(tokens[index].content))
+
+
+def _render_item(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    """Give an item the number that was written, which a browser would replace with its own."""
+    number = tokens[index].info
+    return f'<li value="{number}">' if number.isdecimal() else "<li>"
+
+
+def _table_with_all_cells(state: StateBlock, start: int, end: int, is_silent: bool) -> bool:
+    """Parse a table, and add the cells beyond its header's, which Markdown drops."""
+    first = len(state.tokens)
+    if not table(state, start, end, is_silent):
+        return False
+    tokens, cells = [], list[str]()
+    for token in state.tokens[first:]:
+        if token.type == "tr_open" and token.map:
+            cells = escapedSplit(getLine(state, token.map[0]).strip().removeprefix("|"))
+        elif token.type == "inline":
+            del cells[:1]
+        elif token.type == "tr_close":
+            for cell in filter(str.strip, cells):
+                budget.spend(3)
+                content = Token("inline", "", 0, content=cell.strip(), children=[])
+                tokens += [Token("td_open", "td", 1), content, Token("td_close", "td", -1)]
+        tokens.append(token)
+    state.tokens[first:] = tokens
+    return True
+
+
 def _parser() -> MarkdownIt:
     parser = MarkdownIt("commonmark", {"html": False, "breaks": True})
     # A reference can repeat one long URL thousands of times.
     parser.enable(["table", "strikethrough"]).disable("reference")
+    parser.block.ruler.at("table", _table_with_all_cells, {"alt": ["paragraph", "reference"]})
     count_steps(parser)
     for name, rule in {
+        "text": _render_text,
+        "list_item_open": _render_item,
         "image": _render_image,
         "link_open": _render_link_open,
         "link_close": _render_link_close,

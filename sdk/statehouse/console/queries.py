@@ -7,12 +7,14 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from statehouse import (
     AsyncStatehouse,
     InvalidRequestError,
     KeyVersion,
+    NotFoundError,
     Operation,
     PermissionDeniedError,
     ReplayEvent,
@@ -46,6 +48,7 @@ from statehouse.models import (
 )
 from statehouse.models.diff import COMPARED_BYTES_MAX
 from statehouse.models.events import value_before
+from statehouse.models.explanation import is_hidden
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -221,6 +224,17 @@ class NamespaceView:
             inputs += await asyncio.gather(*map(self.input, reads[start : start + READS_SHOWN]))
         return inputs
 
+    async def count_hidden_reads(self, agent_id: str, event: ReplayEvent) -> int:
+        """Return how many of a commit's reads `replay` omits, because the user may not see them."""
+        key = next((item.key for item in event.operations if not item.system_change), "")
+        if not key:
+            return 0
+        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+            explanation = await self.explain(agent_id, key, event.commit_ts, limit=1)
+            if commit := explanation.commits.get(event.commit_ts):
+                return sum(map(is_hidden, commit.reads)) + sum(map(is_hidden, commit.ranges))
+        return 0
+
     async def input(self, read: Read) -> Input:
         """Return the commit that had set a key when it was read."""
         if not read.commit_ts:
@@ -329,7 +343,7 @@ class NamespaceView:
     async def conversation(
         self,
         agent_id: str,
-        at: int | str | None,
+        at: int | datetime | str | None,
         path: str,
         limit: int | None,
         before: str = "",

@@ -224,7 +224,7 @@ class Tree:
         return [f"read {first}", *(f"and {text}" for text in others), f"set by {source}"]
 
     def _read_text(self, read: Read, writer: ExplainedCommit) -> str:
-        if _is_hidden(read):
+        if is_hidden(read):
             return _names([read])
         version = read.namespace, read.key, read.version
         writes = [op for op in writer.operations if (op.namespace, op.key, op.version) == version]
@@ -252,7 +252,7 @@ class Tree:
         if write.system_change is not None:
             return one_line(format_system_change(write))
         version = Read(write.namespace, write.agent_id, write.key, write.version, commit.commit_ts)
-        if _is_hidden(version):
+        if is_hidden(version):
             return f"changed {_names([version])}"
         if write.deleted:
             return f"deleted {_names([version])}"
@@ -323,11 +323,13 @@ def _increment_note(write: Operation | None) -> str:
     return ""
 
 
-def _is_hidden(read: Read) -> bool:
-    """Return whether the node has blanked a key that the user may not read.
+def is_hidden(read: Read | ReadRange) -> bool:
+    """Return whether the node has blanked a key or a range that the user may not read.
 
     Such a write has no value, so it would otherwise look like a delete.
     """
+    if isinstance(read, ReadRange):
+        return (read.namespace, read.agent_id) == ("", "hidden")
     return (read.agent_id, read.key, read.version) == ("hidden", "hidden", 0)
 
 

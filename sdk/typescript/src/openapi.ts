@@ -1540,6 +1540,7 @@ export interface components {
          *         output_audio_tokens: The output tokens that were audio.
          *         output_reasoning_tokens: The output tokens that are known to be reasoning.
          *         is_partial: Whether there may be further charges, as for a tool that the provider ran.
+         *         is_cached: Whether the application's own cache had the reply. Its usage is then zero.
          */
         Billing: {
             /** @default  */
@@ -1554,6 +1555,8 @@ export interface components {
             output_reasoning_tokens?: number;
             /** @default false */
             is_partial?: boolean;
+            /** @default false */
+            is_cached?: boolean;
         };
         /**
          * Block

@@ -133,7 +133,7 @@ def test_a_thread_leads_to_all_its_users_and_metadata(client, page, rest):
 def test_a_steps_tokens_are_those_of_all_its_messages(client, page):
     usage = {"input_tokens": 100, "output_tokens": 10, "total_tokens": 110}
     run(client, lambda _: {"messages": [AIMessage("Hm", usage_metadata=usage) for _ in range(4)]})
-    assert "400 tokens in, 40 out, for 4 messages" in text_of(page("/agent", id="t"))
+    assert "400 tokens in, 40 out, for 4 calls" in text_of(page("/agent", id="t"))
 
 
 @pytest.mark.parametrize("stops", [False, True])

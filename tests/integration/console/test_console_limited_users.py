@@ -9,7 +9,7 @@ from statehouse.models import Grant
 
 from statehouse import InvalidRequestError, PermissionDeniedError
 from tests.helpers import forking
-from tests.helpers.console import Browser, get, link_in, running_console
+from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.secure_cluster import SecureCluster
 
 TICKETS = [f"ticket-{number:03}" for number in range(150)]
@@ -69,6 +69,18 @@ def test_a_page_keeps_its_limit_inside_a_large_commit(secure):
             runs += re.findall(r'href="/run\?run=(\w+)[^"]*">import', page)
             address = link_in(page, "Older")
         assert runs == ["import"]
+
+
+def test_a_commit_says_that_some_of_its_reads_are_hidden(secure):
+    with secure.client(namespace="audit") as admin:
+        admin.put("secret", "k", 1)
+        with admin.begin_transaction() as tx:
+            tx.write("public", "sum", [tx.get("secret", "k"), tx.list_keys("secret")])
+    with console_of(secure, "auditor", "audit/public") as browser:
+        # The key, the listing, and the key that it listed.
+        assert "3 reads are hidden" in text_of(get(browser, "/agent?ns=audit&id=public"))
+        assert "id=hidden" not in get(browser, "/key?ns=audit&id=public&key=sum")
+        assert browser.get("/find?q=public").headers["location"] == "/find?q=public&ns=audit"
 
 
 def test_only_lists_move_to_the_readable_namespace(secure):

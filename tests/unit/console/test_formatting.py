@@ -107,3 +107,7 @@ def test_a_cost_that_may_be_higher_is_marked_or_left_out():
     assert formatting.figures(Totals(cost=Cost(2, is_lower_bound=True))).cost == "≥ $2.00"
     assert formatting.figures(Totals(cost=Cost(2), lacks_calls=True)).cost == "≥ $2.00"
     assert formatting.figures(Totals(cost=Cost(1e-6), lacks_calls=True)).cost == ""
+
+
+def test_a_value_keeps_its_runs_of_spaces():
+    assert formatting.line("a  <b") == '&#34;a<span class="spaces">  </span>&lt;b&#34;'

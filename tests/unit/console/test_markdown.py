@@ -131,3 +131,12 @@ def test_an_excerpt_has_no_markup():
 def test_images_are_found_in_each_format(block):
     content = [{"type": "text", "text": "Look:"}, block]
     assert (text_of(content), images_of(content)) == ("Look:\n[image]", (PNG,))
+
+
+def test_stored_text_keeps_its_spaces_list_numbers_and_table_cells():
+    assert '<span class="spaces">  </span>' in markdown("a  b")
+    assert '<li value="7">' in markdown("3. a\n7. b")
+    for prefix in ("", "> "):
+        rows = ("| a |", "|---|", "| b | *extra* |")
+        table = markdown("\n".join(prefix + row for row in rows))
+        assert (table.count("<td"), "<em>extra</em>" in table) == (2, True)

@@ -185,7 +185,11 @@ def _show_list(settings: Settings, found: list[Thread]) -> None:
         settings.show(documents, "No thread matches.")
         return
     headers = ["THREAD", "USER", "FRAMEWORK", "STATUS", "LAST ACTIVITY", "TITLE"]
-    cells = [(*_cells(thread), _shortened(title)) for thread, title in rows]
+    cells = []
+    for thread, title in rows:
+        original = overview.original_of(settings.client, thread, at)
+        mark = f"(fork of {_shortened(original)}) " if original else ""
+        cells.append((*_cells(thread), mark + _shortened(title)))
     output.table(headers, cells)
 
 
@@ -196,6 +200,7 @@ def _show_inbox(settings: Settings, found: list[Thread]) -> None:
         details = {
             "fork_of": stop.fork_of or None,
             "questions": stop.questions,
+            "asked_before_update": stop.asked_before_update,
             "answers": [item._asdict() for item in stop.answers],
             "errors": stop.errors,
             "code": stop.code,
@@ -215,7 +220,11 @@ def _stop_lines(stop: overview.StopDetails) -> list[str]:
     for question, answer in stop.answers:
         lines += [f"answered question: {output.json_text(question.value)}"] if question else []
         lines.append(f"stored answer, which the code uses again: {output.json_text(answer)}")
-    lines += [f"question: {output.json_text(item.value)}" for item in stop.questions]
+    for number, item in enumerate(stop.questions, 1):
+        label = f"question {number}" if len(stop.questions) > 1 else "question"
+        lines.append(f"{label}: {output.json_text(item.value)}")
+    for item in stop.asked_before_update:
+        lines.append(f"asked before an update, and asks again: {output.json_text(item.value)}")
     return lines + (["to resume:", indent(stop.code, "  ")] if stop.code else [])
 
 

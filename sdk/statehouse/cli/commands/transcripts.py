@@ -15,6 +15,7 @@ from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.shared_reads import Content
 from statehouse.conversations._formats.openai_format import is_readable, openai_messages
 from statehouse.conversations._threads.exporting import read_threads
+from statehouse.conversations._threads.outline import ONLY_MESSAGES_NOTICE
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.runs import RunSearch, ThreadRuns
 
@@ -61,6 +62,7 @@ async def export_runs(
     def lines_of(found: ThreadRuns) -> Sequence[object]:
         counts["runs"] += len(found.runs)
         counts["incomplete"] += not found.is_complete
+        counts["unrecorded"] += sum(run.counts_only_messages for run in found.runs)
         return found.runs
 
     thread_filters = search.thread_filters | {"cursor": filters["cursor"]}
@@ -68,6 +70,8 @@ async def export_runs(
     notes = [f"Exported {counted(counts['runs'], 'run')} from {counted(searched, 'thread')}."]
     if incomplete := counts["incomplete"]:
         notes.append(f"{incomplete:,} could not be read in full, so runs may be missing.")
+    if counts["unrecorded"]:
+        notes.append(ONLY_MESSAGES_NOTICE)
     output.note(" ".join(notes))
     return last_of_page
 

@@ -19,6 +19,7 @@ from statehouse.console.forms import Draft, Form
 from statehouse.console.pages import conversation, erasure, rollback
 from statehouse.console.queries import open_view
 from statehouse.console.request_context import RequestContext
+from statehouse.console.transcript import flatten
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._threads import overview
 from statehouse.conversations._threads.redaction import for_display
@@ -61,6 +62,24 @@ async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) 
         point=last.resume,
         stop=await view.decode(overview.stop_of_fork, page.framework, fork, last),
     )
+
+
+async def _parallel_steps(context: RequestContext, _draft: Draft) -> Variables:
+    """Return the names of the steps that ran beside the selected one, and that its fork has too."""
+    view = await context.view()
+    paths = await view.list_conversations(context.text("id"))
+    transcript, _ = await conversation.locate(context, view, paths)
+    last = transcript.last_before_fork
+    if last is None or last.resume is None or transcript.selected is None:
+        return {"parallel": []}
+    ids = conversation.parallel_steps(transcript.selected_branch, transcript.selected)
+    names = [
+        step.name
+        for step in flatten(transcript.selected_branch)
+        if step.id in ids and step.path == last.path and step.status == "completed"
+        if step.resume == last.resume or step.commit_ts <= last.resume.commit_ts
+    ]
+    return {"parallel": names if transcript.conversation.framework == "langgraph" else []}
 
 
 async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -> Response:
@@ -202,8 +221,9 @@ CHANGES: Final = {
         "Fork",
         _branch,
         "Creates an independent copy of the conversation, at the nearest point from which it can"
-        " continue after this step. You then get the line of code that resumes it.",
+        " continue after this step. You then get the code that resumes it.",
         "Name of the new thread",
+        preview=_parallel_steps,
     ),
     "label": Change(
         "Label this commit",

@@ -21,7 +21,10 @@ _COMMIT: Final = re.compile(r"commit +([0-9]{1,18})", re.IGNORECASE)
 
 async def show(context: RequestContext) -> Response:
     """Redirect to a user's threads, an agent, a run or a commit, or else to a text search."""
-    return RedirectResponse(await _address(context, context.text("q").strip()), 303)
+    typed = context.text("q")
+    if typed != typed.strip() and await (await context.view()).has_agent(typed):
+        return RedirectResponse(context.link("agent", id=typed), 303)
+    return RedirectResponse(await _address(context, typed.strip()), 303)
 
 
 async def _address(context: RequestContext, query: str) -> str:

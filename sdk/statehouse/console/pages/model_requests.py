@@ -9,9 +9,11 @@ from starlette.responses import Response
 from statehouse import NotFoundError, Statehouse
 from statehouse.console.pages.content import text_response
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations import Conversation, Step
+from statehouse.conversations import Conversation, Message, Step
+from statehouse.conversations._counting import count_calls
 from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph._decoder import removals, request_summary
+from statehouse.integrations.langgraph._decoder.recorded_usage import replies_in
 from statehouse.integrations.langgraph._decoder.request_summary import CALLS_SHOWN, CallSummary
 from statehouse.integrations.langgraph._decoder.requests import (
     has_records,
@@ -28,12 +30,14 @@ class RequestsPanel:
         earlier_count: How many calls came before those.
         traceback: Where it failed, or "".
         notice: What to say in place of calls, or "".
+        responses: A message with the usage of each of its calls, recorded or not.
     """
 
     calls: tuple[CallSummary, ...] = ()
     earlier_count: int = 0
     traceback: str = ""
     notice: str = ""
+    responses: Sequence[Message] = ()
 
 
 def read_panel(
@@ -42,7 +46,8 @@ def read_panel(
     """Read and describe the record of a step, which is one of `steps` or in their subgraphs."""
     agent_id, is_answer = page.agent_id, request_summary.has_answer(step)
     if page.framework != "langgraph":
-        return RequestsPanel(notice=request_summary.MAY_DIFFER if is_answer else "")
+        notice = request_summary.MAY_DIFFER if is_answer else ""
+        return RequestsPanel(notice=notice, responses=_responses(step, ()))
     record = read_step_record(client, agent_id, step, limit=CALLS_SHOWN, with_previous=True)
     answers = [message for message in step.messages if message.role == "assistant"]
     notice = request_summary.update_notice(step, answers[-1]) if answers else ""
@@ -56,7 +61,14 @@ def read_panel(
         history = removals.history_before(client, page)
     removed = removals.removed_before(step, steps, history)
     calls = tuple(request_summary.summary_of(call, removed) for call in record.calls)
-    return RequestsPanel(calls, record.earlier_count, record.traceback, notice)
+    whole = read_step_record(client, agent_id, step) if record.earlier_count else record
+    responses = _responses(step, replies_in(whole, step))
+    return RequestsPanel(calls, record.earlier_count, record.traceback, notice, responses)
+
+
+def _responses(step: Step, recorded: Sequence[Message]) -> Sequence[Message]:
+    (calls,) = count_calls([(step.messages, recorded)])
+    return calls.responses
 
 
 async def show(context: RequestContext) -> Response:

@@ -16,7 +16,7 @@ _SCORE_MIN: Final = 0.005
 
 
 async def show(context: RequestContext) -> Response:
-    """Search the agent `id` for `q`, or else list its keys. `at` is a commit or a label.
+    """Search the agent `id` for `q`, or else list its keys. `at` is as in `get --at`.
 
     A conversation is searched as text, unless `raw` is set.
     """
@@ -27,6 +27,7 @@ async def show(context: RequestContext) -> Response:
     variables: dict[str, Any] = {
         "agent_id": agent_id,
         "at": context.text("at"),
+        "bounds": {name: context.text(name) for name in ("after", "last", "reverse")},
         "labels": await view.labels(agent_id),
         "limit": limit,
         "prefix": context.text("prefix"),
@@ -48,9 +49,15 @@ async def _results(context: RequestContext, limit: int) -> dict[str, Any]:
         rows = [(hit.record, hit.score) for hit in hits if hit.score >= _SCORE_MIN]
         has_records = bool(hits or await client.list_keys(agent_id, limit=1, **scope))
     else:
+        is_reverse, last = bool(context.text("reverse")), context.text("last")
+        scope |= {"after": context.text("after"), "reverse": is_reverse}
         records = await client.scan_prefix(
             agent_id, limit=limit, preview_bytes=PREVIEW_BYTES, stale=True, **scope
         )
+        if last:
+            records = [
+                row for row in records if (row.key >= last if is_reverse else row.key <= last)
+            ]
         hits, rows, has_records = [], [(record, None) for record in records], bool(records)
     if not has_records:
         await require_agent(client, agent_id, stale=not query.strip())

@@ -49,3 +49,7 @@ document.addEventListener("input", ({ target }) => {
 });
 
 document.querySelector("[data-back]")?.addEventListener("click", () => history.back());
+
+// -- A result that is also on another page takes its address. Back would otherwise send the form again.
+const address = document.querySelector("main")?.dataset.address;
+if (address) history.replaceState(null, "", address);

@@ -67,6 +67,9 @@ def langchain_usage(message: dict[str, Any]) -> tuple[TokenUsage | None, Billing
     counts = as_dict(message.get("usage_metadata"))
     if not counts:
         return None, None
+    # That is how LangChain marks a reply from its cache. It keeps the counts of the first call.
+    if counts.get("total_cost") == 0:
+        return TokenUsage(), Billing(is_cached=True)
     response = as_dict(message.get("response_metadata"))
     inputs = as_dict(counts.get("input_token_details"))
     outputs = as_dict(counts.get("output_token_details"))

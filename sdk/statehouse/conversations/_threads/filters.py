@@ -95,9 +95,10 @@ class ThreadFilter:
         arguments = self._converted(now)
         since, until = arguments["since"], arguments["until"]
         if since and until and since >= until:
+            advice = ". Its end is not included, so for one day, pass the next day as the end"
+            advice = advice if since == until else ", because it ends before it begins"
             raise InvalidRequestError(
-                f"the range since {self.since!r} until {self.until!r} is empty. Its end is not"
-                " included, so for one day, pass the next day as the end"
+                f"the range since {self.since!r} until {self.until!r} is empty{advice}"
             )
         return arguments
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Unpack
 
 from statehouse._toolkit.both_clients import for_both_clients, raising_abort_cause
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import FRAMEWORK
 from statehouse.conversations._threads.detection import detect
 from statehouse.conversations.model import ResumePoint, Step
 from statehouse.errors import InvalidRequestError, StatehouseError
@@ -44,7 +45,8 @@ async def fork(
     """Fork a conversation so that its framework continues right after a step.
 
     LangGraph can commit a fast node's result before the checkpoint that started it. Such results
-    are deleted from the fork, in a further commit. The original does not change.
+    are deleted from the fork, in a further commit. The original does not change. `find_threads`
+    lists the fork as active when it was made.
 
     Args:
         client: The client. With an `AsyncStatehouse`, await the result.
@@ -63,8 +65,8 @@ async def fork(
         raise InvalidRequestError("the fork needs a name; nothing was written")
     fork_id = step.resume.agent_id(name)
     created = await client.fork(agent_id, fork_id, step.resume.commit_ts, **metadata)
-    source = Source(client, fork_id, created.forked_at)
     try:
+        source = await _mark_active(Source(client, fork_id, created.forked_at), metadata)
         point, commit_ts = await _delete_leftovers(source, step, step.resume, metadata)
     except StatehouseError as error:
         raise StatehouseError(
@@ -72,6 +74,17 @@ async def fork(
             " Delete it, and fork again"
         ) from error
     return ConversationFork(fork_id, commit_ts, point.code(name))
+
+
+async def _mark_active(source: Source, metadata: MetadataFields) -> Source:
+    """Give a fork its own time of last activity, in place of the one that it has inherited."""
+    attributes = await source.client.get_attributes(source.agent_id, at=source.commit_ts)
+    if FRAMEWORK not in attributes:
+        return source
+    with raising_abort_cause():
+        async with source.client.begin_transaction(**metadata) as tx:
+            tx.update_attributes(source.agent_id, set={FRAMEWORK: attributes[FRAMEWORK]})
+    return replace(source, commit_ts=tx.commit_ts or source.commit_ts)
 
 
 async def _delete_leftovers(

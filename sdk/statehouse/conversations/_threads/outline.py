@@ -28,6 +28,11 @@ from statehouse.conversations.model import (
 _SUBAGENT_TOOL: Final = "task"
 """The tool with which deepagents runs a subagent."""
 
+ONLY_MESSAGES_NOTICE: Final = (
+    "Where requests are not recorded, only model calls that left a message are counted, and a node"
+    " that a cache served counts as if it had run."
+)
+
 
 @dataclass(slots=True, eq=False)
 class OutlineStep:
@@ -113,6 +118,9 @@ class Totals:
         lacks_steps: Whether `steps` and `duration` are only lower bounds.
         lacks_calls: Whether `tokens` and `cost` are only lower bounds.
         lacks_time: Whether `duration` is only a lower bound, because a step's start is unknown.
+        counts_only_messages: Whether some calls are known only from their messages. A call that
+            left none may then be missing, although nothing shows that.
+        cached_replies: The replies that came from the application's cache, and used no tokens.
     """
 
     steps: int = 0
@@ -122,16 +130,20 @@ class Totals:
     lacks_steps: bool = False
     lacks_calls: bool = False
     lacks_time: bool = False
+    counts_only_messages: bool = False
+    cached_replies: int = 0
 
     def __add__(self, other: Totals) -> Totals:
         return Totals(
             steps=self.steps + other.steps,
             duration=self.duration + other.duration,
             tokens=self.tokens + other.tokens,
-            cost=sum_of_costs(part.cost for part in (self, other) if part.tokens),
+            cost=sum_of_costs(part.cost for part in (self, other) if part.tokens or part.cost),
             lacks_steps=self.lacks_steps or other.lacks_steps,
             lacks_calls=self.lacks_calls or other.lacks_calls,
             lacks_time=self.lacks_time or other.lacks_time,
+            counts_only_messages=self.counts_only_messages or other.counts_only_messages,
+            cached_replies=self.cached_replies + other.cached_replies,
         )
 
 
@@ -348,7 +360,14 @@ def totals_of(
         lacks_steps=is_cut or sum(counts) > len(steps),
         lacks_calls=is_cut or any(item.may_hide_calls for item in steps),
         lacks_time=has_untimed_step([item.step for item in outermost]),
+        counts_only_messages=any(item.responses and not item.recorded for item in steps),
+        cached_replies=sum(is_cached(message) for item in steps for message in item.responses),
     )
+
+
+def is_cached(message: Message) -> bool:
+    """Return whether a reply came from the application's cache, and not from a model."""
+    return message.billing is not None and message.billing.is_cached
 
 
 def _count_calls(steps: Sequence[OutlineStep], calls: RecordedCalls) -> None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from urllib.parse import unquote
 
 from statehouse._toolkit.both_clients import for_both_clients
 from statehouse.conversations._decoding.decoders import StoredAnswer, decoder_of
 from statehouse.conversations._decoding.shared_reads import read_together
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels
+from statehouse.conversations._decoding.tagging import OVERFLOW, UNINDEXED, Labels, time_of
 from statehouse.conversations._threads.forking import ConversationFork
 from statehouse.conversations._threads.threads import (
     find_threads,
@@ -23,7 +24,7 @@ from statehouse.conversations._threads.threads import (
     status_in,
     stored_labels,
 )
-from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
+from statehouse.conversations.model import UPDATE, Conversation, Interrupt, Step, Thread
 from statehouse.errors import (
     NotFoundError,
     PermissionDeniedError,
@@ -54,6 +55,7 @@ class StopDetails:
         code: The code that resumes it. Stored data appears in it only as literals.
         answers: The earlier answers that this code uses again, without asking.
         fork_of: The agent that it was forked from, which may have done the same work. Or "".
+        asked_before_update: The interrupts that an `update_state` dropped. The code asks again.
     """
 
     questions: tuple[Interrupt, ...] = ()
@@ -61,6 +63,7 @@ class StopDetails:
     code: str = ""
     answers: tuple[StoredAnswer, ...] = ()
     fork_of: str = ""
+    asked_before_update: tuple[Interrupt, ...] = ()
 
 
 class InboxCard(NamedTuple):
@@ -204,8 +207,12 @@ async def _stop_of(source: Source, thread: Thread) -> StopDetails:
         # Subgraphs are not read, because their errors and interrupts are also their callers'.
         last_page = await decoder.read(source, [""], "", _LAST_STEPS, None)
         questions = last_page.interrupts
+        asked_before_update: tuple[Interrupt, ...] = ()
         if not questions and thread.status == "waiting":
-            questions = _unanswered_tool_calls(last_page)
+            if any(step.name == UPDATE for step in last_page.steps):
+                asked_before_update = _last_interrupts(last_page)
+            else:
+                questions = _unanswered_tool_calls(last_page)
         # The thread may have gone on between its listing and `at`, to a stop that is no failure.
         is_outdated = thread.status == "failed" and not _ends_with_failure(last_page)
         current = replace(thread, status=None) if is_outdated else thread
@@ -215,6 +222,7 @@ async def _stop_of(source: Source, thread: Thread) -> StopDetails:
             code=await decoder.resume_code(source, current, questions),
             answers=tuple(await decoder.stored_answers(source)),
             fork_of=await _parent_of(source),
+            asked_before_update=asked_before_update,
         )
     except UNREADABLE:
         return StopDetails()
@@ -232,6 +240,45 @@ async def stop_of_fork(
     return replace(details, answers=tuple(await decoder.stored_answers(source)))
 
 
+@for_both_clients
+async def stop_of_unused_fork(
+    client: AsyncStatehouse,
+    page: Conversation,
+    status: Literal["waiting", "failed", "unfinished"] | None,
+) -> StopDetails:
+    """Return the code that continues a fork, given its last page and the status that lists show."""
+    decoder, source = decoder_of(page.framework), Source(client, page.agent_id, page.commit_ts)
+    if decoder is not None and status is not None:
+        thread_id = await decoder.thread_id(source)
+        labels = Labels.of_attributes(await client.get_attributes(page.agent_id, at=page.commit_ts))
+        thread = Thread(
+            agent_id=page.agent_id,
+            thread_id=thread_id,
+            framework=page.framework,
+            status=status,
+            metadata=dict(labels.metadata),
+            tags=labels.tags,
+            last_activity=time_of(0),  # The code does not depend on it.
+        )
+        return await _stop_of(source, thread)
+    point = page.steps[-1].resume if page.steps else None
+    if point is None:
+        return StopDetails()
+    name = page.agent_id.removeprefix(point.agent_prefix)
+    name = unquote(name) if point.escapes_name else name
+    if point.agent_id(name) != page.agent_id:  # Its framework cannot open an agent of that name.
+        return StopDetails()
+    return StopDetails(code=point.code(name), fork_of=await _parent_of(source))
+
+
+@for_both_clients
+async def original_of(client: AsyncStatehouse, thread: Thread, at: int) -> str:
+    """Return the agent that a thread was forked from, or ""."""
+    with suppress(*UNREADABLE):
+        return await _parent_of(Source(client, thread.agent_id, at))
+    return ""
+
+
 async def _parent_of(source: Source) -> str:
     lineage = await source.client.lineage(source.agent_id, at=source.commit_ts, forks=False)
     return lineage.ancestry[0].parent_id if lineage.ancestry else ""
@@ -243,6 +290,13 @@ def _ends_with_failure(conversation: Conversation) -> bool:
     return any(
         step.status == "failed" and step.started_at == steps[-1].started_at for step in steps
     )
+
+
+def _last_interrupts(conversation: Conversation) -> tuple[Interrupt, ...]:
+    """Return what the last interrupted step asked, with the steps that ran in parallel with it."""
+    steps = [step for step in conversation.steps if step.interrupts]
+    last = [step for step in steps if step.started_at == steps[-1].started_at]
+    return tuple(question for step in last for question in step.interrupts)
 
 
 def _unanswered_tool_calls(conversation: Conversation) -> tuple[Interrupt, ...]:

@@ -66,6 +66,8 @@ def _cost_of_call(
     model: str, usage: TokenUsage, billing: Billing, at: datetime | None
 ) -> Cost | None:
     """The console adds up all calls of a live run after each step."""
+    if billing.is_cached:
+        return Cost(0.0) if has_list_prices() else None
     candidates = _possible_rates(model, billing.tier, at)
     if not candidates or (usage.cache_read_tokens and candidates[0].cache_read_mtok is None):
         return None

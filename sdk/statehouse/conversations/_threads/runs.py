@@ -76,9 +76,11 @@ class RunSummary:
         duration: From its start to its end.
         tokens: The tokens that were recorded, with those of subagents, by model. The model is ""
             if it is unknown.
-        input_tokens: Their sum, or None unless every model call is known to be included.
+        input_tokens: Their sum, or None if a model call is known to be missing.
         output_tokens: The same for the output.
         tool_calls: The calls that its models asked for, in order.
+        counts_only_messages: Whether some requests were not recorded, so that the tokens lack any
+            call that left no message, such as a router's.
     """
 
     agent_id: str
@@ -97,6 +99,7 @@ class RunSummary:
     input_tokens: int | None
     output_tokens: int | None
     tool_calls: tuple[ToolUse, ...] | None
+    counts_only_messages: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Return its line of `threads --export --runs`, with `duration_s` in seconds.
@@ -124,6 +127,7 @@ class RunSummary:
             "tokens": tokens or None,
             "input_tokens": self.input_tokens,
             "output_tokens": self.output_tokens,
+            "counts_only_messages": self.counts_only_messages,
             "tool_calls": None if calls is None else [call._asdict() for call in calls],
         }
 
@@ -293,6 +297,7 @@ def _summary(
         input_tokens=total.input_tokens if has_total else None,
         output_tokens=total.output_tokens if has_total else None,
         tool_calls=None if any(map(_is_unreadable, steps)) else tuple(calls),
+        counts_only_messages=totals.counts_only_messages,
     )
 
 

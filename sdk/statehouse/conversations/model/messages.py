@@ -102,6 +102,7 @@ class Billing(Part):
         output_audio_tokens: The output tokens that were audio.
         output_reasoning_tokens: The output tokens that are known to be reasoning.
         is_partial: Whether there may be further charges, as for a tool that the provider ran.
+        is_cached: Whether the application's own cache had the reply. Its usage is then zero.
     """
 
     tier: str = ""
@@ -110,6 +111,7 @@ class Billing(Part):
     output_audio_tokens: int = 0
     output_reasoning_tokens: int = 0
     is_partial: bool = False
+    is_cached: bool = False
 
 
 @dataclass(frozen=True, slots=True)

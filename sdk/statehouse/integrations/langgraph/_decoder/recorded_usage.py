@@ -30,10 +30,11 @@ async def add_recorded_calls(source: Source, page: Conversation, known: Recorded
     records = StepRecords(source, events)
     for step in steps:
         record = await records.of(step) if step.commit_ts in events else StepRecord()
-        known[step.id] = _replies_in(record, step)
+        known[step.id] = replies_in(record, step)
 
 
-def _replies_in(record: StepRecord, step: Step) -> tuple[Message, ...]:
+def replies_in(record: StepRecord, step: Step) -> tuple[Message, ...]:
+    """Return a reply for each call in a step's record. Its usage is None if that is unknown."""
     if record.problem:
         # A failed step has a record for its traceback, and any other only if it made a call.
         return () if step.status == "failed" else (Message("assistant"),)

@@ -12,6 +12,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from os.path import commonprefix
 from typing import Any, Final
 from uuid import UUID
 
@@ -179,17 +180,30 @@ def _answers(questions: Sequence[Interrupt], *, is_typescript: bool) -> tuple[st
         return answer, [f"{declare}answer = {json.dumps(example)}"] if example else []
     # Each interrupt may need another shape of answer.
     entries, comments = [], []
-    for number, question in enumerate(questions, 1):
+    for number, (question, asked) in enumerate(
+        zip(questions, _excerpts(questions), strict=True), 1
+    ):
         example = _approval_of(question.value)
-        # `json.dumps` escapes everything that could end the comment.
-        asked = json.dumps([call.name for call in question.tool_calls] or question.value)
-        subject = f"to {asked[:_QUESTION_LENGTH_MAX]}"
+        subject = f"to question {number}: {asked}"
         entries.append(f"{literal(question.id)}: answer{number}")
         if example:
             comments.append(f"{declare}answer{number} = {json.dumps(example)}  {comment} {subject}")
         else:  # No placeholder: `...` would be a yes.
             comments.append(f"Define answer{number}, your answer {subject}")
     return f"{{{', '.join(entries)}}}", comments
+
+
+def _excerpts(questions: Sequence[Interrupt]) -> list[str]:
+    """Return a part of each question, from shortly before the place where they begin to differ."""
+    # `json.dumps` escapes everything that could end a comment.
+    texts = [
+        json.dumps([[call.name, call.arguments] for call in item.tool_calls] or item.value)
+        for item in questions
+    ]
+    start = len(commonprefix(texts)) - _QUESTION_LENGTH_MAX // 2  # noqa: RUF071
+    if start <= 0 or len(set(texts)) == 1:
+        return [text[:_QUESTION_LENGTH_MAX] for text in texts]
+    return [f"...{text[start : start + _QUESTION_LENGTH_MAX]}" for text in texts]
 
 
 def _approval_of(request: Any) -> Any:

@@ -814,6 +814,7 @@ def _ended_at(task: Task, transition: Transition) -> datetime | None:
         return applied_at
     times = [item.ended_at for item in transition.tasks]
     is_plain = all(times) and all(_status(item) == "completed" for item in transition.tasks)
+    known: tuple[datetime | None, datetime | None]
     if child and is_plain and not _was_resumed(parent, child):
         # A checkpoint is created as soon as the last of its tasks has ended.
         known = child.created_at, max(filter(None, times))

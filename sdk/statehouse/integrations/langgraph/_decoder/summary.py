@@ -12,8 +12,13 @@ from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.model import ConversationRun, Placeholder, Step
 from statehouse.conversations.users import TENANT_NAMES
-from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
-from statehouse.integrations.langgraph._decoder.steps import has_work
+from statehouse.integrations.langgraph._decoder.graph import (
+    Checkpoint,
+    GraphReader,
+    Task,
+    checkpoint_of,
+)
+from statehouse.integrations.langgraph._decoder.steps import has_work, read_tasks, task_steps
 from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
@@ -202,12 +207,37 @@ async def status(source: Source) -> ThreadStatus | None:
     if head is None or head.loss:
         return None
     (attempts,) = await reader.tasks([head])
-    last_stops = {
+    stops = _last_stops(attempts)
+    if not stops and head.source == "update" and await _still_waits(reader, head):
+        return "waiting"
+    return min(filter(None, stops.values()), default=None)
+
+
+async def _still_waits(reader: GraphReader, head: Checkpoint) -> bool:
+    """Return whether `update_state` has left a thread before a node that had been interrupted."""
+    asked = head
+    while asked.source == "update":
+        (attempts,) = await reader.tasks([asked])  # The next update is stored as one of them.
+        if any(_last_stops(attempts).values()):
+            break
+        *earlier, _ = await reader.ancestry(asked, 2)
+        if not earlier or earlier[0].id >= asked.id:
+            return False
+        asked = earlier[0]
+    await reader.load_next_nodes([asked, head])
+    before, now = await read_tasks(reader, asked), await read_tasks(reader, head)
+    stops = _last_stops(before.tasks)
+    nodes = {step.name for step in task_steps(before) if stops.get(step.task_id) == "waiting"}
+    return not nodes.isdisjoint([*head.next_nodes, *now.send_nodes])
+
+
+def _last_stops(attempts: Sequence[Task]) -> dict[str, ThreadStatus | None]:
+    """Return how the last attempt of each task stopped."""
+    return {
         task.id: stop_of(channels)
         for task in sorted(attempts, key=lambda task: task.commit_ts)
         if (channels := {name for name, _ in task.writes} - {RESUME})
     }
-    return min(filter(None, last_stops.values()), default=None)
 
 
 async def finished_threads(client: AsyncStatehouse, agent_ids: Sequence[str]) -> set[str]:

@@ -34,7 +34,8 @@ async def start_run(
     if saved is not None and not codec.can_continue(saved.checkpoint):
         parts.read_only.put((graph, saved.checkpoint["id"]), True, 1, parts.read_only.generation)
     parts.steps.inputs.location = location
-    parts.tagger.start_run(graph, (saved and saved.pending_writes) or ())
+    source = saved.metadata.get("source") if saved else None
+    parts.tagger.start_run(graph, (saved and saved.pending_writes) or (), source)
     if saved is not None and saved.pending_writes:
         parts.steps.inputs.resume(graph.thread, saved.checkpoint["id"])
     return saved and with_true_joins(saved, run or parts.run_fences.find(config))

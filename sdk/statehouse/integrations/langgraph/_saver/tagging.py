@@ -8,6 +8,7 @@ Listings rely on three invariants:
 - No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
   is `UNORDERED`. The lag lets quick steps leave the attributes alone.
 - If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
+  An `update_state` leaves it alone, because the thread may still stand before that task.
 
 The attributes may claim more than is true, because listings check the threads that they select.
 """
@@ -52,6 +53,8 @@ NAME: Final = "langgraph"
 SORT_KEY_LAG_US_MAX: Final = 10_000
 
 _REMEMBERED_MAX: Final = 10_000
+_UPDATE: Final = "update"
+"""The source of the checkpoint of an `update_state`."""
 
 Tag = Callable[[AsyncTransaction], None]
 """Adds the update of the attributes to a transaction."""
@@ -110,10 +113,11 @@ class Tagger:
         self._stopped: set[str] = set()
         """Threads whose status the next checkpoint may have to clear."""
 
-    def start_run(self, graph: GraphKeys, pending_writes: Iterable[Any]) -> None:
+    def start_run(self, graph: GraphKeys, pending_writes: Iterable[Any], source: Any) -> None:
         """Note that a graph's checkpoint was read, as every run does first."""
         self._tagged.pop(graph, None)
-        if not graph.ns and any(write[1] in (ERROR, INTERRUPT) for write in pending_writes):
+        has_stop = any(write[1] in (ERROR, INTERRUPT) for write in pending_writes)
+        if not graph.ns and (has_stop or source == _UPDATE):
             self._note_stop(graph.thread)
 
     def user_in(self, channel_values: Mapping[str, Any]) -> str | None:
@@ -160,7 +164,8 @@ class Tagger:
         time = time_of_id(checkpoint_id)
         sort_key = sort_key_of(max(time, self._last_activity or time)) if time else None
         is_unknown = parent_id is not None and not is_parent_latest
-        may_have_status = not graph.ns and (is_unknown or graph.thread in self._stopped)
+        may_clear = not graph.ns and _UPDATE not in labels.metadata.get("source", ())
+        may_have_status = may_clear and (is_unknown or graph.thread in self._stopped)
         last = self._tagged.get(graph) if is_parent_latest else None
         if (
             last is not None
