@@ -11,17 +11,11 @@ from statehouse.conversations.model.commits import (
     DecodedCommit,
 )
 from statehouse.conversations.model.conversation import (
-    EARLIER,
-    FORK,
-    IMPORTED_ANSWERS,
-    INPUT,
-    UPDATE,
     AbandonedBranch,
     Conversation,
     ConversationDiff,
     ConversationRun,
     ResumePoint,
-    Status,
     Step,
 )
 from statehouse.conversations.model.messages import (
@@ -40,6 +34,14 @@ from statehouse.conversations.model.messages import (
     text_as_written,
 )
 from statehouse.conversations.model.rendering import status_word
+from statehouse.conversations.model.step_names import (
+    EARLIER,
+    FORK,
+    IMPORTED_ANSWERS,
+    INPUT,
+    UPDATE,
+    Status,
+)
 from statehouse.conversations.model.threads import (
     ChatHistory,
     GapReason,

@@ -8,7 +8,8 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final, Literal
+from itertools import zip_longest
+from typing import Any
 from urllib.parse import quote
 
 from statehouse._values.formatting import SUMMARY_WIDTH_MAX, one_line
@@ -35,24 +36,18 @@ from statehouse.conversations.model.rendering import (
     message_lines,
     shortened,
 )
+from statehouse.conversations.model.runs import (
+    grouped,
+    lacks_inner_steps,
+    responses_of_runs,
+    status_of_run,
+    usage_by_model,
+)
+from statehouse.conversations.model.step_names import (
+    INPUT,
+    Status,
+)
 from statehouse.models.diff import FieldChange, json_diff
-
-Status = Literal["completed", "failed", "interrupted", "pending"]
-
-INPUT: Final = "input"
-"""The name of a step that adds the caller's input."""
-
-UPDATE: Final = "update_state"
-"""The name of a step that changes the state from outside a run."""
-
-FORK: Final = "fork"
-"""The name of a step that goes back to an earlier checkpoint, as a regeneration does."""
-
-IMPORTED_ANSWERS: Final = "imported answers"
-"""In an imported step's `updates`: its answers to interrupts, which may not be to the last one."""
-
-EARLIER: Final = "earlier messages"
-"""The name of a synthetic step for messages whose steps were deleted, erased or trimmed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,9 +403,23 @@ class Conversation(Part):
         return self._runs_of(self.all_steps)
 
     def _runs_of(self, steps: Iterable[Step]) -> tuple[ConversationRun, ...]:
-        from statehouse.conversations.model.runs import runs_of  # It imports these types.
-
-        return runs_of(steps, has_earlier=self.earlier is not None)
+        groups = grouped(steps)
+        return tuple(
+            ConversationRun(
+                id=group[0].run_id or group[0].id,
+                status=status_of_run(group, following),
+                steps=tuple(group),
+                started_at=group[0].started_at,
+                ended_at=max((step.ended_at for step in group if step.ended_at), default=None),
+                usage=usage_by_model(responses),
+                is_partial=(self.earlier is not None and not group[0].starts_run)
+                or lacks_inner_steps(group),
+                responses=tuple(responses),
+            )
+            for (group, following), responses in zip(
+                zip_longest(groups, groups[1:]), responses_of_runs(groups), strict=True
+            )
+        )
 
     def steps_leading_to(self, step: Step) -> tuple[Step, ...]:
         """Return the page's steps from its start up to a step, along that step's own branch.

@@ -2,74 +2,89 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
-from itertools import zip_longest
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from typing import Final, Protocol, TypeVar
 
 from statehouse.conversations._counting import count_calls
-from statehouse.conversations.model.conversation import (
-    EARLIER,
-    FORK,
-    INPUT,
-    UPDATE,
-    ConversationRun,
-    Status,
-    Step,
-)
 from statehouse.conversations.model.messages import (
     Message,
     TokenUsage,
     ids_of,
+)
+from statehouse.conversations.model.step_names import (
+    EARLIER,
+    FORK,
+    INPUT,
+    UPDATE,
+    Status,
 )
 
 _UNFINISHED_STATUSES: Final[tuple[Status, ...]] = ("failed", "interrupted", "pending")
 """In order of precedence, for a run whose last steps differ in status."""
 
 
-def runs_of(steps: Iterable[Step], *, has_earlier: bool) -> tuple[ConversationRun, ...]:
-    """Group steps into runs. `has_earlier` says whether their page has a previous one."""
-    groups: list[list[Step]] = []
+class _Step(Protocol):
+    """What a run needs of a `Step`."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def status(self) -> Status: ...
+    @property
+    def started_at(self) -> datetime | None: ...
+    @property
+    def starts_run(self) -> bool: ...
+    @property
+    def ends_run(self) -> bool | None: ...
+    @property
+    def is_abandoned(self) -> bool: ...
+    @property
+    def messages(self) -> tuple[Message, ...]: ...
+    @property
+    def removed(self) -> tuple[Message, ...]: ...
+    @property
+    def recorded_replies(self) -> tuple[Message, ...]: ...
+    @property
+    def subgraphs(self) -> Sequence[_Subgraph]: ...
+
+
+class _Subgraph(Protocol):
+    @property
+    def steps(self) -> Sequence[_Step]: ...
+    @property
+    def earlier(self) -> str | None: ...
+
+
+_AnyStep = TypeVar("_AnyStep", bound=_Step)
+
+
+def grouped(steps: Iterable[_AnyStep]) -> list[list[_AnyStep]]:
+    """Return the steps of each run. No run has both current and abandoned steps."""
+    groups: list[list[_AnyStep]] = []
     for step in steps:
         if not groups or step.starts_run or step.is_abandoned != groups[-1][-1].is_abandoned:
             groups.append([])
         groups[-1].append(step)
-    runs = []
-    responses = _responses_of_runs(groups)
-    for index, (group, following) in enumerate(zip_longest(groups, groups[1:])):
-        run = _run_of(group, responses[index], has_earlier=has_earlier)
-        if run.status == "completed" and _stops_early(group[-1], following):
-            run = replace(run, status="pending")
-        runs.append(run)
-    return tuple(runs)
+    return groups
 
 
-def _run_of(steps: list[Step], responses: list[Message], *, has_earlier: bool) -> ConversationRun:
-    """Summarize the steps of one run. `has_earlier` says whether their page has a previous one."""
+def usage_by_model(responses: Iterable[Message]) -> dict[str, TokenUsage]:
+    """Add up the tokens of each model."""
     usage: dict[str, TokenUsage] = {}
     for message in responses:
         if message.usage is not None:
             usage[message.model] = usage.get(message.model, TokenUsage()) + message.usage
-    first = steps[0]
-    end_times = [step.ended_at for step in steps if step.ended_at]
-    return ConversationRun(
-        id=first.run_id or first.id,
-        status=_status_of_run(steps),
-        steps=tuple(steps),
-        started_at=first.started_at,
-        ended_at=max(end_times, default=None),
-        usage=usage,
-        is_partial=(has_earlier and not first.starts_run) or _lacks_inner_steps(steps),
-        responses=tuple(responses),
-    )
+    return usage
 
 
-def _lacks_inner_steps(steps: Iterable[Step]) -> bool:
+def lacks_inner_steps(steps: Iterable[_Step]) -> bool:
+    """Return whether a subgraph began before the page that was read."""
     subgraphs = [subgraph for step in steps for subgraph in step.subgraphs]
-    return any(subgraph.earlier or _lacks_inner_steps(subgraph.steps) for subgraph in subgraphs)
+    return any(subgraph.earlier or lacks_inner_steps(subgraph.steps) for subgraph in subgraphs)
 
 
-def _stops_early(last: Step, following: list[Step] | None) -> bool:
+def _stops_early(last: _Step, following: Sequence[_Step] | None) -> bool:
     """Return whether a run had more to do after its last step, as when its caller disconnected."""
     if last.ends_run is not False or last.name in (UPDATE, EARLIER):
         return False
@@ -77,7 +92,7 @@ def _stops_early(last: Step, following: list[Step] | None) -> bool:
     return not (following and (following[0].name == FORK or following[0].is_abandoned))
 
 
-def _status_of_run(steps: list[Step]) -> Status:
+def status_of_run(steps: Sequence[_Step], following: Sequence[_Step] | None) -> Status:
     """Return the status of a run's last step, or of a step that ran in parallel with that one.
 
     Parallel steps have the same start time, and any of them can stop the run. For example, if two
@@ -88,10 +103,10 @@ def _status_of_run(steps: list[Step]) -> Status:
     for status in _UNFINISHED_STATUSES:
         if status in last_statuses:
             return status
-    return "completed"
+    return "pending" if _stops_early(steps[-1], following) else "completed"
 
 
-def _responses_of_runs(runs: list[list[Step]]) -> list[list[Message]]:
+def responses_of_runs(runs: Sequence[Sequence[_Step]]) -> list[list[Message]]:
     """Return, for each run, one message for each of its model calls whose usage is known."""
     seen_ids: set[str] = set()
     evidence = [
@@ -103,7 +118,7 @@ def _responses_of_runs(runs: list[list[Step]]) -> list[list[Message]]:
 
 
 def _evidence_of_calls(
-    steps: Iterable[Step], seen_ids: set[str]
+    steps: Iterable[_Step], seen_ids: set[str]
 ) -> Iterator[tuple[list[Message], tuple[Message, ...]]]:
     """Yield what each step created, as opposed to received or edited, and its recorded replies."""
     for step in steps:
