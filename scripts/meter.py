@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Count the bytecodes of an agent's turn; see `scripts/meter.py --help`.
+"""Count the bytecodes of an agent's turn, a get and a put; see `scripts/meter.py --help`.
 
 Continues in the environment of `scripts/conformance`, because the counts include those of the
 pinned LangGraph.

@@ -1,7 +1,7 @@
-"""Count the bytecodes of an agent's turn, in the leader, both followers and the client.
+"""Count the bytecodes of an agent's turn, a get and a put, in the nodes and the client.
 
-Exits with status 1 if a count is more than 1% above the saved one. Needs Linux, CPython 3.11 with
-its headers, and a C compiler.
+Exits with status 1 if a count is above the saved one by more than 1% for a turn, or 3% for a get or
+a put. Needs Linux, CPython 3.11 with its headers, and a C compiler.
 """
 
 import argparse
@@ -18,12 +18,25 @@ from scripts.bench.run import ROOT
 from scripts.meter.processes import Profile, measure, total
 
 SAVED: Final = ROOT / "scripts" / "results" / "meter.json"
-_GROWTH_MAX: Final = 0.01
+_TURN_GROWTH_MAX: Final = 0.01
+_CALL_GROWTH_MAX: Final = 0.03
+_NOISE_BYTECODES: Final = 50
+"""One periodic job more or less is a large part of the smallest counts."""
+
+Counts = dict[str, dict[str, int]]
+"""By load and role."""
 
 
-def grown(counts: dict[str, int], saved: dict[str, int]) -> list[str]:
-    """Return the roles whose counts have grown by more than is allowed."""
-    return [role for role, count in counts.items() if count > saved[role] * (1 + _GROWTH_MAX)]
+def grown(counts: Counts, saved: Counts) -> list[str]:
+    """Name the counts that have grown by more than is allowed."""
+    names = []
+    for load, by_role in counts.items():
+        growth_max = _TURN_GROWTH_MAX if load == "turn" else _CALL_GROWTH_MAX
+        for role, count in by_role.items():
+            before = saved[load][role]
+            if count - before > max(before * growth_max, _NOISE_BYTECODES):
+                names.append(f"{load} in the {role}")
+    return names
 
 
 def _options() -> argparse.Namespace:
@@ -54,16 +67,21 @@ def main() -> None:
         directory = Path(name)
         checkout = export(options.commit, directory / "checkout") if options.commit else ROOT
         profiles = measure(checkout, directory)
-    counts = {role: total(profile) for role, profile in profiles.items()}
+    counts = {
+        load: {role: total(profile) for role, profile in by_role.items()}
+        for load, by_role in profiles.items()
+    }
     saved = json.loads(SAVED.read_text())
-    for role, count in counts.items():
-        print(f"{role}: {count:,} bytecodes, {count / saved[role] - 1:+.2%} from the saved count")
-        _print_functions(profiles[role], options.top)
+    for load, by_role in counts.items():
+        for role, count in by_role.items():
+            change = count / saved[load][role] - 1
+            print(f"{load}, {role}: {count:,} bytecodes, {change:+.2%} from the saved count")
+            _print_functions(profiles[load][role], options.top)
     if options.save:
         SAVED.write_text(json.dumps(counts, indent=2) + "\n")
-    elif roles := grown(counts, saved):
+    elif names := grown(counts, saved):
         sys.exit(
-            f"meter: a turn costs more in the {' and the '.join(roles)}. Find the cause with --top,"
+            f"meter: these cost more: {', '.join(names)}. Find the cause with --top,"
             " here and with --commit. If the change is worth it, run --save and commit the result"
         )
 

@@ -26,6 +26,7 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langgraph.config import get_config, get_store
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
+from scripts.meter.plain_calls import run_plain_calls
 from scripts.meter.shared import TURNS, Shared
 from statehouse import AsyncStatehouse, StatehouseError
 
@@ -139,7 +140,7 @@ async def _form_cluster(client: AsyncStatehouse, first_node: str) -> None:
 
 async def _run_window(agent: _Agent, shared: Shared, start_s: float, *, is_counted: bool) -> None:
     await asyncio.sleep(start_s - shared.now_s)
-    shared.is_counting = is_counted
+    shared.counted_load = b"turn" if is_counted else b""
     for number in range(TURNS):
         await asyncio.sleep(start_s + 0.001 + number * _TURN_PERIOD_S - shared.now_s)
         await agent.turn(number)
@@ -160,7 +161,9 @@ async def main(url: str) -> None:
         await _run_window(agent, shared, start_s, is_counted=False)
         await _run_window(agent, shared, start_s + _WINDOW_S, is_counted=True)
         await asyncio.sleep(start_s + 2 * _WINDOW_S - shared.now_s)
-        shared.is_counting = False
+        shared.counted_load = b""
+        await asyncio.sleep(0.001)  # This process counts until it waits.
+        await run_plain_calls(url, shared)
         await asyncio.sleep(0.3)  # Each process saves its counts when it next runs.
         os._exit(0)  # Closing the client would wait for threads that the scheduler does not run.
 

@@ -5,6 +5,7 @@ Runs in the directory of the run. Its arguments are its name, and then those of 
 
 import asyncio
 import concurrent.futures
+import itertools
 import json
 import math
 import os
@@ -30,52 +31,67 @@ from scripts.meter.shared import SCHEDULER_SOCKET, Shared
 _SELECT_S: Final = 50e-6
 _EXECUTOR_S_MAX: Final = 5
 
+_Source = selectors.EpollSelector | socket.socket
+_thread_numbers: Final = itertools.count()
+
+
+class _Counts:
+    """Saves what the threads of a process have counted, whenever a load has ended."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.load = b""
+
+    def switch_to(self, load: bytes) -> None:
+        if self.load and load != self.load:
+            rows = [(code.co_filename, code.co_qualname, *n) for code, *n in tally.take_rows()]
+            Path(f"{self._name}.{self.load.decode()}.json").write_text(json.dumps(rows))
+        self.load = load
+
 
 class _Turns(threading.local):
     """A thread's connection to the scheduler."""
 
-    def __init__(self, name: str, shared: Shared) -> None:
-        self._name = name
+    def __init__(self, name: str, shared: Shared, counts: _Counts) -> None:
+        thread_name = threading.current_thread().name
+        self._name = f"{name} {thread_name} {next(_thread_numbers)}"
+        self.is_read_link = thread_name == "read-link"
         self._shared = shared
-        self._selector: selectors.EpollSelector | None = None
+        self._counts = counts
+        self._source: _Source | None = None
         self._scheduler: socket.socket | None = None
-        self._is_counting = False
 
-    def wait(self, selector: selectors.EpollSelector, timeout_s: float | None) -> None:
-        """Let the other threads run, until the selector is ready or the time has passed."""
-        if selector is not self._selector:
-            self._connect(selector)
+    def wait(self, source: _Source, timeout_s: float | None, cost_s: float) -> None:
+        """Let the other threads run, until the source is readable or the time has passed."""
+        if source is not self._source:
+            self._connect(source)
         tally.enable(False)
         shared = self._shared
-        shared.advance_to(shared.now_s + _SELECT_S)
+        shared.advance_to(shared.now_s + cost_s)
         deadline_s = math.inf if timeout_s is None else shared.now_s + timeout_s
-        while not select.select([selector], [], [], 0)[0] and shared.now_s < deadline_s:
+        while not select.select([source], [], [], 0)[0] and shared.now_s < deadline_s:
             self._scheduler.send(DEADLINE.pack(deadline_s))
-            if not self._scheduler.recv(1):
-                os._exit(0)
-            if self._is_counting and not shared.is_counting:
-                self._save_counts()
-            self._is_counting = shared.is_counting
-        if self._is_counting:
+            self._wait_for_turn()
+            self._counts.switch_to(shared.counted_load)
+        if self._counts.load:
             # The tracer does this only for frames that begin later.
             frame = sys._getframe()
             while frame := frame.f_back:
                 frame.f_trace_opcodes = True
             tally.enable(True)
 
-    def _connect(self, selector: selectors.EpollSelector) -> None:
+    def _connect(self, source: _Source) -> None:
         if self._scheduler is not None:
             self._scheduler.close()
-        self._selector, self._is_counting = selector, False
+        self._source = source
         self._scheduler = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._scheduler.connect(SCHEDULER_SOCKET)
-        name = f"{self._name} {threading.current_thread().name}"
-        socket.send_fds(self._scheduler, [name.encode()], [selector.fileno()])
-        self._scheduler.recv(1)
+        socket.send_fds(self._scheduler, [self._name.encode()], [source.fileno()])
+        self._wait_for_turn()
 
-    def _save_counts(self) -> None:
-        rows = [(code.co_filename, code.co_qualname, *counts) for code, *counts in tally.rows()]
-        Path(f"{self._name}.json").write_text(json.dumps(rows))
+    def _wait_for_turn(self) -> None:
+        if not os.read(self._scheduler.fileno(), 1):
+            os._exit(0)
 
 
 def _simulate_clocks(shared: Shared) -> None:
@@ -92,13 +108,19 @@ def _seed(name: str) -> None:
 
 
 def _take_turns(name: str, shared: Shared) -> None:
-    turns, real_select = _Turns(name, shared), selectors.EpollSelector.select
+    turns = _Turns(name, shared, _Counts(name))
+    real_select, real_recv = selectors.EpollSelector.select, socket.socket.recv
 
     def scheduled_select(selector: Any, timeout: float | None = None) -> Any:
-        turns.wait(selector, timeout)
+        turns.wait(selector, timeout, _SELECT_S)
         return real_select(selector, 0)
 
-    selectors.EpollSelector.select = scheduled_select
+    def scheduled_recv(connection: socket.socket, *arguments: int) -> bytes:
+        if turns.is_read_link:  # The threads that confirm reads never poll.
+            turns.wait(connection, None, 0)
+        return real_recv(connection, *arguments)
+
+    selectors.EpollSelector.select, socket.socket.recv = scheduled_select, scheduled_recv
 
 
 def _wait_for_executors() -> None:

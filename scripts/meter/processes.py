@@ -15,7 +15,7 @@ from typing import Final
 
 from scripts.bench.checkout import environment
 from scripts.meter.scheduler import Scheduler
-from scripts.meter.shared import SCHEDULER_SOCKET, TURNS, Shared
+from scripts.meter.shared import LOADS, SCHEDULER_SOCKET, Shared
 
 _HERE: Final = Path(__file__).parent
 _NODES: Final = ("n0", "n1", "n2")
@@ -23,7 +23,7 @@ _NODES: Final = ("n0", "n1", "n2")
 
 @dataclass
 class Cost:
-    """Of one function, for each turn. Resuming a generator or a coroutine counts as a call."""
+    """Of one function, for each operation. Resuming a generator or coroutine counts as a call."""
 
     calls: float = 0.0
     bytecodes: float = 0.0
@@ -37,22 +37,20 @@ def total(profile: Profile) -> int:
     return round(sum(cost.bytecodes for cost in profile.values()))
 
 
-def measure(checkout: Path, directory: Path) -> dict[str, Profile]:
-    """Return the profile of each role, for the code in `checkout`. Works in `directory`."""
+def measure(checkout: Path, directory: Path) -> dict[str, dict[str, Profile]]:
+    """Return the profiles by load and role, for the code in `checkout`. Works in `directory`."""
     include = "-I" + sysconfig.get_path("include")
     compiler = ["cc", "-O2", "-shared", "-fPIC", include, _HERE / "tally.c", "-o", "tally.so"]
     subprocess.run(compiler, cwd=directory, check=True)
     _run(checkout, directory)
 
-    def profile(*names: str) -> Profile:
-        return _profile(checkout, [directory / f"{name}.json" for name in names])
+    def profile(load: str, *names: str) -> Profile:
+        paths = [directory / f"{name}.{load}.json" for name in names]
+        return _profile(checkout, paths, LOADS[load])
 
-    *followers, leader = sorted(_NODES, key=lambda name: total(profile(name)))
-    return {
-        "leader": profile(leader),
-        "followers": profile(*followers),
-        "client": profile("client"),
-    }
+    *followers, leader = sorted(_NODES, key=lambda name: total(profile("turn", name)))
+    roles = {"leader": [leader], "followers": followers, "client": ["client"]}
+    return {load: {role: profile(load, *names) for role, names in roles.items()} for load in LOADS}
 
 
 def _run(checkout: Path, directory: Path) -> None:
@@ -102,7 +100,7 @@ def _arguments() -> dict[str, list[str]]:
     return nodes | {"client": [",".join(f"127.0.0.1:{port}" for port in ports.values())]}
 
 
-def _profile(checkout: Path, paths: list[Path]) -> Profile:
+def _profile(checkout: Path, paths: list[Path], operations: int) -> Profile:
     profile: Profile = defaultdict(Cost)
     for path in paths:
         for file, function, calls, bytecodes in json.loads(path.read_text()):
@@ -110,6 +108,6 @@ def _profile(checkout: Path, paths: list[Path]) -> Profile:
                 continue
             name = re.sub(r".*/(site-packages|lib/python3\.\d+)/", "", file)
             cost = profile[f"{name.removeprefix(f'{checkout}/')} {function}"]
-            cost.calls += calls / TURNS
-            cost.bytecodes += bytecodes / TURNS
+            cost.calls += calls / operations
+            cost.bytecodes += bytecodes / operations
     return profile

@@ -1,7 +1,8 @@
 """Runs the threads of all processes one at a time, in a fixed order.
 
 A thread connects when it first polls, and sends its name and its selector's descriptor. From then
-on, it runs when it gets a byte, and responds with its deadline once it would wait again.
+on, it runs when it gets a byte, and responds with its deadline once it would wait again. A
+thread that waits in `recv` sends its socket instead of a selector.
 """
 
 import select

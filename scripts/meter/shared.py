@@ -8,6 +8,8 @@ from typing import Final, Self
 
 TURNS: Final = 14
 """How many turns are counted, each of another thread."""
+LOADS: Final = {"turn": TURNS, "get": 256, "put": 256, "get_among_64": 1280, "put_among_64": 640}
+"""How many operations each load has. The last two have 64 clients, and the others one."""
 SCHEDULER_SOCKET: Final = "scheduler"
 """Like the file, it is in the directory of the run."""
 _FILE: Final = "shared"
@@ -22,7 +24,7 @@ class Shared(ctypes.Structure):
         ("wall_s", ctypes.c_double),
         ("wall_ns", ctypes.c_int64),
         ("is_booting", ctypes.c_bool),
-        ("is_counting", ctypes.c_bool),
+        ("counted_load", ctypes.c_char * 16),  # Empty between the loads.
         ("open_grpc_calls", ctypes.c_int),
     )
 

@@ -34,20 +34,21 @@ static PyObject *enable(PyObject *module, PyObject *is_on) {
     Py_RETURN_NONE;
 }
 
-static PyObject *rows(PyObject *module, PyObject *unused) {
+static PyObject *take_rows(PyObject *module, PyObject *unused) {
     PyObject *list = PyList_New(0);
     for (struct slot *slot = slots; list && slot < slots + SLOTS; slot++) {
-        if (!slot->code) continue;
+        if (!slot->calls && !slot->bytecodes) continue;
         PyObject *row = Py_BuildValue("Oll", slot->code, slot->calls, slot->bytecodes);
         if (!row || PyList_Append(list, row) < 0) Py_CLEAR(list);
         Py_XDECREF(row);
+        slot->calls = slot->bytecodes = 0;
     }
     return list;
 }
 
 static PyMethodDef methods[] = {
     {"enable", enable, METH_O, "Start or stop counting in this thread."},
-    {"rows", rows, METH_NOARGS, "Return (code, calls, bytecodes) for each function."},
+    {"take_rows", take_rows, METH_NOARGS, "Return each (code, calls, bytecodes), and reset them."},
     {NULL},
 };
 static PyModuleDef module = {PyModuleDef_HEAD_INIT, "tally", NULL, -1, methods};
