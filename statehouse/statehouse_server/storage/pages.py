@@ -76,7 +76,7 @@ class PageReader:
         """
         layers = [keys for keys in (self._across, Keys(agent_of(row_key))) if keys is not None]
         if not any(self._pool.is_agent_checked(keys, row_key, self._at) for keys in layers):
-            yield from self._rows.check_agent(*names(row_key)[:2])
+            yield from self._rows.check_agent_of_hit(*names(row_key)[:2])
             for keys in layers:
                 self._pool.note_checked_agent(keys, row_key, self._at)
 

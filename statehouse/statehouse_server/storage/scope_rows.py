@@ -22,6 +22,7 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.model import Kind
 from statehouse_server.core.pages import AgentScan, PageRow, Scope
 from statehouse_server.core.pauses import Pause
+from statehouse_server.storage.integrity.tiny_agents import TinyAgents
 from statehouse_server.storage.integrity.verified_reads import KnownCommit, ReadVerifier
 from statehouse_server.storage.mvcc.bulk_reads import BulkReader, KeyEntry
 from statehouse_server.storage.mvcc.lineage import Lineage
@@ -57,6 +58,7 @@ class ScopeRows:
         self._is_intact = is_intact
         self._checks_agents = True
         self._checked: tuple[str, str] | None = None
+        self._tiny_agents: TinyAgents | None = None
         self.at = at
         self.has_read_forks = False
 
@@ -71,6 +73,14 @@ class ScopeRows:
         if (agent := (namespace, agent_id)) != self._checked:
             yield from self._verifier.verify_agent(agent, (), KnownCommit())
             self._checked = agent
+
+    def check_agent_of_hit(self, namespace: str, agent_id: str) -> Iterator[Pause]:
+        """Like `check_agent`, and faster for many. Reading its rows has checked its own row."""
+        if self._is_intact and not self._lineage.erasures:
+            self._tiny_agents = self._tiny_agents or self._verifier.tiny_agents()
+            if self._tiny_agents.passes((namespace, agent_id)):
+                return
+        yield from self.check_agent(namespace, agent_id)
 
     def prepare(self, namespace: str, agent_id: str) -> Iterator[Pause]:
         """Must precede any read of an agent's rows through this view."""

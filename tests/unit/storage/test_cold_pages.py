@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from statehouse_server.core import codec
 from statehouse_server.core.errors import RequestError
-from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
+from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, terminated, u64
 from statehouse_server.core.pages import Scope
 from statehouse_server.core.system_records import Fork, Removal
 from statehouse_server.storage.integrity import (
@@ -177,6 +177,28 @@ def test_a_lost_version_is_found_by_a_hit_and_by_a_read_of_its_agent(claims, may
             read()
         with pytest.raises(RequestError, match="was altered"):
             claims.read(CLAIMS, None, may_read)  # Now that it knows, it checks every agent.
+
+
+@pytest.mark.parametrize("table", [Table.LATEST, Table.LIVE, Table.AGENT_EVENTS])
+@pytest.mark.parametrize("others", [0, 20], ids=["own commit", "shared commit"])
+def test_a_hit_finds_that_another_key_of_its_agent_has_lost_an_index_row(claims, table, others):
+    writes = [write("note", agent=f"claim/{number}") for number in range(1, 2 + others)]
+    commit_ts = claims.write(*writes)
+    assert len(claims.read(CLAIMS, is_hit=bool)) == 20
+    claims.forget_reads()
+    name = u64(commit_ts) if table is Table.AGENT_EVENTS else terminated("note")
+    claims.rows.write([], [(table, AGENT + name)])
+    with pytest.raises(RequestError, match="was altered"):
+        claims.read(CLAIMS, is_hit=bool)
+
+
+def test_an_export_of_tiny_agents_opens_no_iterator_for_each(store, monkeypatch):
+    store.write(*(write("claim", agent=f"claim/{number}") for number in range(200)))
+    store.write(write("note", agent="claim/7"), delete("claim", agent="claim/8"))
+    store.read(CLAIMS)
+    for method in ("first", "forward", "batches"):
+        monkeypatch.setattr(store.rows, method, None)
+    assert len(store.read(CLAIMS, is_hit=bool)) == 199
 
 
 def test_damage_to_the_next_event_fails_no_read_of_a_checked_agent(claims):

@@ -136,6 +136,12 @@ class CommittedRecords:
             commit = self._commits[commit_ts] = self._read_commit(commit_ts)
         return commit
 
+    def sealed_body(self, commit_ts: int) -> EventBody | None:
+        """Decodes an event up to `last`, if it links to both its neighbours."""
+        row = self._row(commit_ts) or b""
+        body = self._body(commit_ts, self._row(commit_ts - 1), row)
+        return body if body and self._is_sealed(commit_ts, row, self._row(commit_ts + 1)) else None
+
     def _read_commit(self, commit_ts: int) -> Commit:
         row = self._row(commit_ts) or b""
         if (body := self._body(commit_ts, self._row(commit_ts - 1), row)) is None:
@@ -166,13 +172,15 @@ class CommittedRecords:
         return body if _follows(previous, row) or self.is_compacted(commit_ts - 1) else None
 
     def _lacks_seal(self, commit_ts: int, row: bytes, following: bytes | None) -> bool:
-        if not self._requires_seals or commit_ts > self._last:
-            return False
+        needs_seal = self._requires_seals and commit_ts <= self._last
+        return needs_seal and not self._is_sealed(commit_ts, row, following)
+
+    def _is_sealed(self, commit_ts: int, row: bytes, following: bytes | None) -> bool:
         if commit_ts < self._last and _follows(row, following):
-            return False
+            return True
         # A verification also knows the head, and trimmed ranges.
         verification = Verification(self._events, self._rows)
-        return not verification.is_linked_to_next(commit_ts, self._last, self._head)
+        return verification.is_linked_to_next(commit_ts, self._last, self._head)
 
 
 def _follows(previous: bytes | None, row: bytes | None) -> bool:

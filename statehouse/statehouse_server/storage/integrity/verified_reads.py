@@ -55,6 +55,7 @@ from statehouse_server.storage.integrity.key_index_check import (
 )
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
 from statehouse_server.storage.integrity.stored_head import is_past_head
+from statehouse_server.storage.integrity.tiny_agents import TinyAgents
 from statehouse_server.storage.integrity.verification import Verification, is_value_gone
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
@@ -113,6 +114,9 @@ class ReadVerifier:
         if not self.checks_index_rows:
             self.checks_index_rows = True
             self._committed.require_seals()
+
+    def tiny_agents(self) -> TinyAgents:
+        return TinyAgents(self._rows, self._committed, self._verified.summaries, self._last)
 
     def verify_agent(
         self, agent: Names, keys: Collection[str], known: KnownCommit
