@@ -116,7 +116,7 @@ class Backtest:
             limit = (_PAGE_RECORDS if span.last else _RANGE_RECORDS) + len(self.shared.replaced)
             page = state.Page(limit=limit, after=span.after, reverse=span.reverse)
             yield query_at((span.namespace, span.agent_id, span.prefix), past.at, page)
-        yield from (erasure_probe(read) for read in past.event.reads if read.rank == 1)
+        yield from (erasure_probe(read) for read in past.hits if read.rank == 1)
         for operation in past.event.operations:
             if operation.key and operation.action in (state.ACTION_ADD, state.ACTION_CREATE):
                 yield query_at(names_of(operation), past.at)

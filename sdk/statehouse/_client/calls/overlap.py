@@ -36,7 +36,7 @@ class Overlap:
             job(*arguments)
             self._backtest.advance()
             return
-        future = self._pool.submit(contextvars.copy_context().run, job, *arguments)
+        future = self._pool.submit(contextvars.copy_context().run, lambda: job(*arguments))
         self._running += 1
         future.add_done_callback(self._ended.put)
         while self._running == self._backtest.concurrency or not self._ended.empty():

@@ -31,7 +31,7 @@ from statehouse.models.diff import same
 from statehouse.models.events import ReplayEvent
 from statehouse.models.rerun import BaseRerun
 from statehouse.models.search import SearchHit
-from statehouse.models.state import StateResult
+from statehouse.models.state import StateResult, datetime_of_us
 
 _READS: Final = frozenset({"Get", "GetMany", "ListKeys", "Scan", "ReadMany"})
 _PLAIN_FIELDS: Final = frozenset(
@@ -76,7 +76,7 @@ class Past(PastReads):
         with suppress(ValueError):
             return datetime.fromisoformat(self.event.metadata.extra.get(markers.NOW, ""))
         self.note_unrecorded("now()")
-        return decode.datetime_of_us(self.event.committed_at_us)
+        return datetime_of_us(self.event.committed_at_us)
 
     def check_observed(self, names: Names, record: StateResult) -> None:
         """Refuse a record from a cache or another thread, unless the run would have got it too."""

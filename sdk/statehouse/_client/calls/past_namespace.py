@@ -4,6 +4,8 @@ A transaction that names another namespace records its own. Up to 0.17.0 it did 
 starts in the caller's namespace, and moves if it uses an agent that the commit had elsewhere.
 """
 
+from collections.abc import Iterable
+
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._shared.replicated import markers
@@ -12,7 +14,10 @@ from statehouse._shared.replicated import markers
 class PastNamespace:
     """The namespace in which a commit is rerun."""
 
-    def __init__(self, event: state.Event, callers: str) -> None:
+    def __init__(
+        self, event: state.Event, read: Iterable[tuple[str, str, str]], callers: str
+    ) -> None:
+        """`read` has the names in the event's reads, and `callers` is the caller's namespace."""
         self.name: str = event.metadata.extra.get(markers.NAMESPACE, "")
         self.evident = ""
         """Where the commit had an agent that the run has used in `name`."""
@@ -20,11 +25,14 @@ class PastNamespace:
         """What the commit used, as long as `name` is only assumed."""
         if self.name:
             return
-        rows = *event.reads, *event.ranges, *event.operations
-        used = {row.namespace for row in rows} - {""}
+        agents = {names[:2] for names in read}
+        for rows in (event.operations, event.ranges):
+            for row in rows:
+                agents.add((row.namespace, row.agent_id))
+        used = {namespace for namespace, _ in agents if namespace}
         self.name = min(used) if len(used) == 1 else callers
         if len(used) > 1:
-            self._agents = {(row.namespace, row.agent_id) for row in rows}
+            self._agents = agents
 
     def contradiction(self, namespace: str, agent_id: str) -> str:
         """Return where the commit had an agent, if that shows the assumed namespace to be wrong."""

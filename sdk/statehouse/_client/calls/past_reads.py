@@ -93,7 +93,9 @@ class PastReads:
         self.recorded: dict[Names, list[state.Read]] = {}
         for read in event.reads:
             self.recorded.setdefault(names_of(read), []).append(read)
-        self.namespace = PastNamespace(event, shared.namespace)
+        self.hits = [read for reads in self.recorded.values() for read in reads if read.rank]
+        """The recorded reads that a search returned."""
+        self.namespace = PastNamespace(event, self.recorded, shared.namespace)
         self.versions: Versions = {}
         """What its batch of commits read."""
         self.fetched: dict[Hashable, Fetched] = {}

@@ -47,9 +47,7 @@ class PastSearch:
         self._query = query
         self._names: Names = query.namespace, query.agent_id, query.prefix
         self._label = f"{label_of(self._names)}*"
-        self._recorded = [
-            read for read in past.event.reads if read.rank and is_under(names_of(read), self._names)
-        ]
+        self._recorded = [read for read in past.hits if is_under(names_of(read), self._names)]
         self._marked = markers.points_in(past.event.metadata.extra, markers.SEARCHED_AT)
 
     async def hits(self, at: int) -> list[SearchHit]:

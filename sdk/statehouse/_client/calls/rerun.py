@@ -93,7 +93,7 @@ def _check_writes(past: Past) -> None:
 
 
 def _first_search(past: Past) -> int:
-    return min((read.read_at for read in past.event.reads if read.rank), default=past.at)
+    return min((read.read_at for read in past.hits), default=past.at)
 
 
 def _replaced_names(namespace: str, address: Any) -> Names:
@@ -102,7 +102,8 @@ def _replaced_names(namespace: str, address: Any) -> Names:
             "replace maps (agent_id, key) or (namespace, agent_id, key) to a value, got"
             f" {address!r:.60}"
         )
-    names: Names = address if len(address) == 3 else (namespace, *address)
+    *named, agent_id, key = address
+    names = named[0] if named else namespace, agent_id, key
     commits.key_address(*names)  # Validates them.
     return names
 

@@ -465,9 +465,10 @@ class BaseTransaction(outside_reads.Block):
         self._inputs().observe(address, record.version, record.served_at, rank)
 
     def now(self) -> datetime:
-        """Return the time of this method's first call, by this machine's clock, in UTC.
+        """Read the time. The commit records it, so `rerun` gives a decision the same time again.
 
-        The commit records it, so `rerun` gives a decision the same time again.
+        Returns:
+            The time of this method's first call, by this machine's clock, in UTC.
 
         Raises:
             TransactionError: The transaction has ended, or its outcome is unknown.
