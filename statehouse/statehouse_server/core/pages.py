@@ -102,12 +102,14 @@ class _Derived(NamedTuple):
 class Page:
     """Rows in the order of their row keys. They never change."""
 
-    def __init__(self, rows: list[PageRow]) -> None:
+    def __init__(self, rows: list[PageRow], stored_bytes: int | None = None) -> None:
         self.rows = rows
         self.row_keys = [row.row_key for row in rows]
-        self.stored_bytes = sum(
-            [len(row.key) + len(row.value) + len(row.attachment) for row in rows]
-        )
+        if stored_bytes is None:
+            stored_bytes = sum(
+                [len(row.key) + len(row.value) + len(row.attachment) for row in rows]
+            )
+        self.stored_bytes = stored_bytes
         overhead_bytes = _PAGE_OVERHEAD_BYTES + _ROW_OVERHEAD_BYTES * len(rows)
         self.size_bytes = overhead_bytes + self.stored_bytes + sum(map(len, self.row_keys))
         """An estimate of its memory, with all that was derived from it."""
@@ -150,6 +152,7 @@ class Page:
         It takes over columns and indexes, so that a write costs the next search one row.
         """
         origins, new_rows = list(range(len(self.rows))), []
+        stored_bytes = self.stored_bytes
         # From the last to the first, so that the earlier rows keep their indexes.
         for row_key, row in sorted(changes.items(), reverse=True):
             index = bisect_left(self.row_keys, row_key)
@@ -157,12 +160,15 @@ class Page:
             if is_replaced and self.rows[index] == row:
                 continue
             origins[index : index + is_replaced] = [] if row is None else [NEW_ROW]
+            if is_replaced:
+                stored_bytes -= self.rows[index].stored_bytes
             if row is not None:
+                stored_bytes += row.stored_bytes
                 new_rows.append(row)
         if not new_rows and len(origins) == len(self.rows):
             return self
         new_rows.reverse()
-        page = Page(_merged(origins, self.rows, new_rows))
+        page = Page(_merged(origins, self.rows, new_rows), stored_bytes)
         for name, (value, _, column, is_index) in self._derived.items():
             if column is not None:
                 page._keep_column(column, _merged(origins, value, column.derive(new_rows)))
