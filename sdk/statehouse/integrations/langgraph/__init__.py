@@ -13,6 +13,8 @@ if TYPE_CHECKING:
         correct_threads,
     )
     from statehouse.integrations.langgraph._repair.judge import ModelJudge
+    from statehouse.integrations.langgraph._rerun.results import StepRerun, StepReruns
+    from statehouse.integrations.langgraph._rerun.steps import arerun_steps, rerun_steps
     from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
     from statehouse.integrations.langgraph._store.store import StatehouseStore
 else:
@@ -23,10 +25,14 @@ else:
         ModelRequest="_decoder.requests",
         StatehouseSaver="_saver.saver",
         StatehouseStore="_store.store",
+        StepRerun="_rerun.results",
+        StepReruns="_rerun.results",
         ThreadCorrection="_repair.correction",
         acorrect_threads="_repair.correction",
+        arerun_steps="_rerun.steps",
         correct_threads="_repair.correction",
         read_requests="_decoder.requests",
+        rerun_steps="_rerun.steps",
     )
 
 __all__ = [
@@ -35,8 +41,12 @@ __all__ = [
     "ModelRequest",
     "StatehouseSaver",
     "StatehouseStore",
+    "StepRerun",
+    "StepReruns",
     "ThreadCorrection",
     "acorrect_threads",
+    "arerun_steps",
     "correct_threads",
     "read_requests",
+    "rerun_steps",
 ]

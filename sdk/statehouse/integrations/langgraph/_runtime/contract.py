@@ -1,11 +1,12 @@
-"""Checks that the installed LangGraph behaves as `context` and `runs` expect.
+"""Checks that the installed LangGraph behaves as `context`, `runs` and `gates` expect.
 
-It runs a graph of one node in memory, and compares what those modules report with what is true.
+It runs a small graph in memory, and compares what those modules report with what is true.
 The behavior decides, not the version number, since even a patch release may change private parts.
 """
 
 import asyncio
 import threading
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from importlib import import_module
@@ -17,8 +18,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._shared.extras import FRAMEWORK_VERSIONS, upgrade_advice
 from statehouse._toolkit.views import run_blocking
-from statehouse.integrations.langgraph._format.layout import BRANCH
-from statehouse.integrations.langgraph._runtime import context, runs
+from statehouse.integrations.langgraph._format.layout import BRANCH, START
+from statehouse.integrations.langgraph._runtime import context, gates, runs
 
 SUPPORTED_VERSIONS: Final = "langgraph" + FRAMEWORK_VERSIONS["langgraph"]["langgraph"]
 """The requirement of the `langgraph` extra."""
@@ -26,6 +27,7 @@ SUPPORTED_VERSIONS: Final = "langgraph" + FRAMEWORK_VERSIONS["langgraph"]["langg
 _NAME: Final = "statehouse-runtime-check"
 
 _has_passed = threading.Event()
+_have_gates_passed = threading.Event()
 
 
 class _State(TypedDict):
@@ -88,31 +90,48 @@ async def check_before_load(client: AsyncStatehouse) -> None:
         await run_blocking(client, _check)
 
 
+def check_gates() -> None:
+    """Check that a copy of a graph runs only the tasks that it admits.
+
+    Raises:
+        StatehouseError: This LangGraph is not supported.
+    """
+    _check_once(_have_gates_passed, _broken_gates)
+
+
 def _check() -> None:
-    if _has_passed.is_set():
+    _check_once(_has_passed, lambda: _broken_parts(_run_graph()))
+
+
+def _check_once(has_passed: threading.Event, broken_parts: Callable[[], list[str]]) -> None:
+    from langsmith import tracing_context
+
+    def untraced() -> list[str]:
+        with tracing_context(enabled=False), _without_instrumentation():
+            return broken_parts()
+
+    if has_passed.is_set():
         return
     try:
         # In an empty context, the graph is no part of a run that is creating a saver.
-        broken = _broken_parts(Context().run(_run_graph))
+        broken = Context().run(untraced)
     except Exception as error:
         raise _unsupported(f"a test graph failed with {error!r}") from error
     if broken:
         raise _unsupported(f"it cannot find {', '.join(broken)}")
-    _has_passed.set()
+    has_passed.set()
 
 
 def _run_graph() -> dict[str, Any]:
-    from langgraph.graph import START, StateGraph
-    from langsmith import tracing_context
+    from langgraph.graph import StateGraph
 
     probe = _Probe()
     graph = StateGraph(_State).add_node("node", probe.node).add_edge(START, "node")
     config: Any = context.config_with_saver({"thread_id": _NAME}, probe)
     given: Any = {"text": _NAME}
-    with tracing_context(enabled=False), _without_instrumentation():
-        graph.compile(InMemorySaver(), name=_NAME).invoke(
-            {"text": _NAME}, config, context=given, durability="sync"
-        )
+    graph.compile(InMemorySaver(), name=_NAME).invoke(
+        {"text": _NAME}, config, context=given, durability="sync"
+    )
     return probe.seen
 
 
@@ -153,6 +172,58 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
         "a task's start": task.is_running,
         "the start of a @task": seen["function"],
         "a task's end": not runs.is_running(task.id),
+    }
+    return [name for name, holds in parts.items() if not holds]
+
+
+class _GateProbe(InMemorySaver):
+    """The saver, the node and the gatekeeper of a graph, of whose tasks only one may run."""
+
+    admitted: Final = gates.Place("node", send=1)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.arrivals: dict[gates.Place, gates.Arrival] = {}
+        self.paths: dict[str, str] = {}
+        self.calls: list[Any] = []
+
+    def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
+        self.paths[task_id] = task_path
+        super().put_writes(config, writes, task_id, task_path)
+
+    def admit(self, task: gates.Arrival) -> bool:
+        self.arrivals[task.place] = task
+        task.divert_functions(lambda *_, **__: self.calls.append("diverted"))
+        return task.place in (gates.Place(START), self.admitted)
+
+    def node(self, state: Any) -> None:
+        from langgraph import config, func
+
+        self.calls += [state, gates.outermost_node(config.get_config()["metadata"])]
+        func.task(_is_in_running_task)()
+
+
+def _broken_gates() -> list[str]:
+    from langgraph.graph import StateGraph
+    from langgraph.types import Send
+
+    probe, builder = _GateProbe(), StateGraph(_State)
+    builder.add_node("node", probe.node).add_edge(START, "node")
+    builder.add_conditional_edges(START, lambda _: [Send("node", "first"), Send("node", "second")])
+    original = builder.compile(InMemorySaver(), name=_NAME)
+    graph = gates.with_storage(gates.gated(original), probe, None)
+    config = {"configurable": gates.with_gatekeeper({"thread_id": _NAME}, probe.admit)}
+    graph.invoke({"text": _NAME}, config)
+    tasks = {
+        gates.place_of(task.name, task.path): task.id for task in graph.get_state(config).tasks
+    }
+    arrived = {place: task.task_id for place, task in probe.arrivals.items() if task.step == 1}
+    parts = {
+        "the gate of a node": probe.calls == ["second", "node", "diverted"],
+        "a task's place": len(tasks) == 3 and arrived == tasks,
+        "a Send's position": gates.send_in(probe.paths[tasks[probe.admitted]]) == 1,
+        "a node's runnable": gates.runnable_of(original, "node") is builder.nodes["node"].runnable,
+        "a node's input": gates.untracked_inputs(original, "node") == [],
     }
     return [name for name, holds in parts.items() if not holds]
 

@@ -1,30 +1,48 @@
 """Names the values of a run that no checkpoint stores, so that `rerun_steps` can ask for them."""
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from statehouse.integrations.langgraph._runtime import context
 from statehouse.integrations.langgraph._saver.users.run_users import uuid_users_in
 
-CONFIG: Final = "config."
-CONTEXT: Final = "context"
+_CONFIG: Final = "config."
+_CONTEXT: Final = "context"
 
 # Each task's result has the names, and listings read only its first bytes.
 _NAMES_MAX: Final = 16
-NAME_CHARS_MAX: Final = 48
+_NAME_CHARS_MAX: Final = 48
 
 
 def unstored_names(config: Any) -> list[str]:
     """Return the `UNSTORED` of a task's writes. A context without fields is just `context`."""
     settings = context.settings_of(config)
     names = sorted(
-        f"{CONFIG}{name}"
+        f"{_CONFIG}{name}"
         for name in context.own_settings(config)
         if not _is_in_metadata(name, settings.get(name)) and name not in uuid_users_in(config, {})
     )[:_NAMES_MAX]
-    if (given := context.context_of(config)) is not None:
-        fields = context.field_names(given)[:_NAMES_MAX]
-        names += [f"{CONTEXT}.{name}" for name in fields] or [CONTEXT]
-    return [name[:NAME_CHARS_MAX].encode(errors="replace").decode() for name in names]
+    names += _context_names(context.context_of(config))[:_NAMES_MAX]
+    return list(map(_storable, names))
+
+
+def missing_names(recorded: Iterable[str], settings: Iterable[str], given: object) -> list[str]:
+    """Return which of a task's `UNSTORED` a run with these settings and this context lacks."""
+    names = [f"{_CONFIG}{name}" for name in settings]
+    if given is not None:
+        names += [_CONTEXT, *_context_names(given)]
+    present = set(map(_storable, names))
+    return [name for name in recorded if name not in present]
+
+
+def _context_names(given: object) -> list[str]:
+    if given is None:
+        return []
+    return [f"{_CONTEXT}.{name}" for name in context.field_names(given)] or [_CONTEXT]
+
+
+def _storable(name: str) -> str:
+    return name[:_NAME_CHARS_MAX].encode(errors="replace").decode()
 
 
 def _is_in_metadata(name: str, value: object) -> bool:

@@ -6,10 +6,11 @@ that one user's data can be replayed, forked or erased as a unit.
 
 import json
 import sys
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import (
     BaseStore,
@@ -41,6 +42,21 @@ from statehouse.integrations.langgraph._store.namespaces import list_namespaces
 from statehouse.memories.store_layout import VECTOR_FIELDS
 from statehouse.models import Backfill
 
+Batch = Callable[[AsyncStatehouse, "StatehouseStore", list[Op]], Coroutine[Any, Any, list[Result]]]
+"""Runs operations in place of a store, with its client."""
+
+_diversion: Final[ContextVar[Batch | None]] = ContextVar("store_diversion", default=None)
+
+
+@contextmanager
+def diverted_to(batch: Batch) -> Iterator[None]:
+    """Hand over the operations of every store in the block, and in the tasks that it starts."""
+    token = _diversion.set(batch)
+    try:
+        yield
+    finally:
+        _diversion.reset(token)
+
 
 class _OpResult(NamedTuple):
     """What was read for one operation."""
@@ -52,6 +68,10 @@ class _OpResult(NamedTuple):
     """The items in the result."""
     served_at: int = 0
     """The point of a read, if it had a single one."""
+
+    @property
+    def result_count(self) -> int:
+        return len(self.result if isinstance(self.result, list) else self.hits)
 
 
 class StatehouseStore(SqlReplacement, BaseStore):
@@ -136,11 +156,21 @@ class StatehouseStore(SqlReplacement, BaseStore):
             TypeError: A value is not JSON serializable.
             TooLargeError: An item exceeds 64 MiB, or its vectors exceed 256 KiB.
         """
+        if (batch := _diversion.get()) is not None:
+            return self._batch_in(batch, ops)
         return self._clients.run(self._batch, list(ops), True)
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         """The asyncio version of `batch`. Concurrent calls share reads, but never a commit."""
+        if (batch := _diversion.get()) is not None:
+            return await self._abatch_in(batch, ops)
         return await self._batch(self._client, list(ops), False)
+
+    def _batch_in(self, batch: Batch, ops: Iterable[Op]) -> list[Result]:
+        return self._clients.run(batch, self, list(ops))
+
+    async def _abatch_in(self, batch: Batch, ops: Iterable[Op]) -> list[Result]:
+        return await batch(self._client, self, list(ops))
 
     def backfill_embeddings(
         self,
@@ -209,7 +239,8 @@ class StatehouseStore(SqlReplacement, BaseStore):
         else:
             op_results = [await self._read_coalesced(client, ops[0])]
         step = await (step_of or self._tracker.calling_step)(client)
-        for op, (items, result, hits, served_at) in zip(ops, op_results, strict=True):
+        for op, read in zip(ops, op_results, strict=True):
+            items, result, hits, served_at = read
             results.append(result)
             if isinstance(op, PutOp):
                 changes.append(store_writer.change_of(op, items[0]))
@@ -219,7 +250,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
                 (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else hits)
             )
             is_ranked = isinstance(op, SearchOp) and reader.has_query(op)
-            call = StoreRead(served_at, len(result if isinstance(result, list) else hits))
+            call = StoreRead(served_at, read.result_count)
             step.read(call, rows, first_rank=max(op.offset, 0) + 1 if is_ranked else 0)
             if hits and op.refresh_ttl:
                 to_refresh += hits

@@ -419,6 +419,14 @@ def _readable(
         yield _decode(codec, *item, channels, links, shared)
 
 
+def decode_listed(
+    codec: Codec, graph: GraphKeys, record: Any, rows: list[Any], shared: SharedChunks
+) -> CheckpointTuple:
+    """Decode a result of `read_chunks`, without a parent and writes. May raise LostValueError."""
+    channels = read_channels(_RAW, graph, record, rows)
+    return _decode(codec, graph, record, channels, _Links([], has_parent=False), shared)
+
+
 def _decode(
     codec: Codec,
     graph: GraphKeys,
