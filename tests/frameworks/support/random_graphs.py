@@ -73,7 +73,7 @@ def first_input(turn):
     return {"turn": turn, "log": [], "cart": {}, "notes": {}}
 
 
-def random_graph(seed, observer, prefix="n"):
+def random_graph(seed, observer, node_class=Node, prefix="n"):
     """Return a builder. Its first input is `first_input(1)`, and later ones need only `turn`."""
     rng, is_outermost = Random(f"{seed}/{prefix}"), prefix == "n"
     builder, joinable = StateGraph(State), []
@@ -81,9 +81,9 @@ def random_graph(seed, observer, prefix="n"):
         name = f"{prefix}{number}"
         entry = rng.choice(["edge", "edge", "join", "join", "send", "odd turns"])
         kind = "plain" if entry == "send" else rng.choice(KINDS if is_outermost else KINDS[:-1])
-        node = Node(name, kind, observer)
+        node = node_class(name, kind, observer)
         if kind == "subgraph":
-            node.subgraph = random_graph(seed, observer, f"{name}s").compile()
+            node.subgraph = random_graph(seed, observer, node_class, f"{name}s").compile()
         is_deferred = number > 1 and entry != "send" and rng.random() < 0.2
         builder.add_node(name, RunnableLambda(node.run, node.arun), defer=is_deferred)
         _connect(builder, rng, joinable, name, entry if joinable else "start")

@@ -64,18 +64,18 @@ def tested_graphs(
                 if each != START
             ]
             raise _not_run(f"the graph has no node {name!r}, but only {', '.join(known)}")
-        if name in compiled:
-            raise _not_run(f"{name} runs a subgraph; name the nodes in it, as '{name}|NODE'")
+        if name in compiled and gates.runnable_of(compiled[outer], node) is compiled[name]:
+            raise _not_run(f"{name} is a subgraph; name the nodes in it, as '{name}|NODE'")
         if outer not in tested:
             tested[outer] = TestedGraph(compiled[outer])
         if node in tested[outer].tool_nodes and name not in live:
-            raise _not_run(runs_tools(name))
+            raise _not_run(not_live(name, "tools"))
     return tested
 
 
-def runs_tools(name: str) -> str:
-    """Return why a node that runs tools is refused."""
-    return f"{name} runs tools; if all of them are safe to repeat, pass live=[{name!r}]"
+def not_live(name: str, what: str) -> str:
+    """Return why a node that runs tools, or the like, is refused."""
+    return f"{name} runs {what}; if that is safe to repeat, pass live=[{name!r}]"
 
 
 def _is_tools(runnable: object) -> bool:

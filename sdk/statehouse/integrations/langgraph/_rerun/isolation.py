@@ -1,6 +1,6 @@
 """The saver of one step's copy of the graph, and what keeps its tools from running."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -9,7 +9,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, copy
 from statehouse._toolkit.reruns import Past
 from statehouse._values.http_errors import safe_repr
 from statehouse.integrations.langgraph._rerun.outcome import Write
-from statehouse.integrations.langgraph._runtime.gates import outermost_node
+from statehouse.integrations.langgraph._runtime.gates import enclosing_nodes
 from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
 
 
@@ -91,15 +91,23 @@ class StepSaver(BaseCheckpointSaver[str]):
 
 
 class ToolGuard(BaseCallbackHandler):
-    """Stops a LangChain tool before it runs, if `check` raises for the node that calls it."""
+    """Stops a LangChain tool, or a node of a graph without a saver, before it runs.
+
+    It passes `check` the node that has made the call, and what that would run.
+    """
 
     raise_error = run_inline = True
-    ignore_llm = ignore_chat_model = ignore_chain = ignore_retriever = ignore_retry = True
-    ignore_custom_event = True
+    ignore_llm = ignore_chat_model = ignore_retriever = ignore_retry = ignore_custom_event = True
 
-    def __init__(self, check: Callable[[str], None]) -> None:
+    def __init__(self, check: Callable[[str, str], None]) -> None:
         self._check = check
 
-    def on_tool_start(self, *_: Any, metadata: Mapping[str, Any] | None = None, **__: Any) -> None:
+    def on_tool_start(self, *_: Any, **details: Any) -> None:
         """LangChain calls this."""
-        self._check(outermost_node(metadata or {}))
+        self._check(enclosing_nodes(details.get("metadata"))[0], "tools")
+
+    def on_chain_start(self, *_: Any, **details: Any) -> None:
+        """LangChain calls this."""
+        node, *inner = enclosing_nodes(details.get("metadata"))
+        if inner:
+            self._check(node, "another graph")

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -15,7 +14,7 @@ from statehouse._toolkit.reruns import Past
 from statehouse._values.http_errors import safe_repr
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._rerun import outcome
-from statehouse.integrations.langgraph._rerun.graphs import TestedGraph, runs_tools
+from statehouse.integrations.langgraph._rerun.graphs import TestedGraph, not_live
 from statehouse.integrations.langgraph._rerun.isolation import StepSaver, ToolGuard
 from statehouse.integrations.langgraph._rerun.memories import (
     Memories,
@@ -108,7 +107,7 @@ class StepRun:
         setup, result, thread_id = self._setup, self._task.result, self._task.result.thread_id
         for attempt in self._task.attempts:
             if _has_tool_results(attempt.place.node, self._writes_of(attempt)):
-                self._check_tools(attempt.place.node)
+                self._check_live(attempt.place.node, "tools")
         metadata, result.config = self._stored_config()
         given = setup.config(result) if callable(setup.config) else setup.config or {}
         run_context = setup.context(result) if callable(setup.context) else setup.context
@@ -118,7 +117,7 @@ class StepRun:
         config = {
             "configurable": gates.with_gatekeeper(settings, self._admit),
             "metadata": metadata,
-            "callbacks": [ToolGuard(self._check_tools)],
+            "callbacks": [ToolGuard(self._check_live)],
         }
         stop = None if setup.follow else [self._place.node]
         return {"config": config, "context": run_context, "interrupt_after": stop}
@@ -212,17 +211,14 @@ class StepRun:
         if name in self._setup.live:
             self._past.live[name] = None
         else:
-            task.divert_functions(partial(self._refuse_function, name))
+            task.divert_functions(lambda *_, **__: self._check_live(task.place.node, "a @task"))
         node, send = task.place
         self._admitted[task.task_id] = task.step, send is not None, send or 0, node
         return True
 
-    def _check_tools(self, node: str) -> None:
+    def _check_live(self, node: str, what: str) -> None:
         if (name := self._task.step.name_of(node)) not in self._setup.live:
-            raise self._past.refuse(runs_tools(name))
-
-    def _refuse_function(self, name: str, *_: Any, **__: Any) -> None:
-        raise self._past.refuse(f"{name} calls a @task; if that is safe, pass live=[{name!r}]")
+            raise self._past.refuse(not_live(name, what))
 
     @contextmanager
     def _isolated(self) -> Iterator[None]:

@@ -199,7 +199,7 @@ class _GateProbe(InMemorySaver):
     def node(self, state: Any) -> None:
         from langgraph import config, func
 
-        self.calls += [state, gates.outermost_node(config.get_config()["metadata"])]
+        self.calls += [state, *gates.enclosing_nodes(config.get_config()["metadata"])]
         func.task(_is_in_running_task)()
 
 

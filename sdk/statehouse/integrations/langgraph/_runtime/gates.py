@@ -100,9 +100,10 @@ def send_in(task_path: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def outermost_node(metadata: Mapping[str, Any]) -> str:
-    """Return the node of the outermost graph within which a runnable got this metadata."""
-    return str(metadata.get("langgraph_checkpoint_ns", "")).partition(":")[0]
+def enclosing_nodes(metadata: Mapping[str, Any] | None) -> list[str]:
+    """Return the nodes within which a runnable got this metadata, the outermost first."""
+    path = str((metadata or {}).get("langgraph_checkpoint_ns", ""))
+    return [part.partition(":")[0] for part in path.split("|")]
 
 
 def runnable_of(graph: Any, node: str) -> object:
