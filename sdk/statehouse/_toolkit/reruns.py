@@ -35,7 +35,10 @@ async def load_pasts(
     client: AsyncStatehouse, backtest: Backtest, commits: Sequence[int]
 ) -> list[Past]:
     """Return a new past for each entry of a batch. One that cannot be read has a `failure`."""
-    return await session_of(client).run(backtest.load, commits)
+    pasts = await session_of(client).run(backtest.load, commits)
+    readable = [past for past in pasts if past.failure is None]
+    await session_of(client).run(backtest.read_ahead, readable)
+    return pasts
 
 
 @for_both_clients

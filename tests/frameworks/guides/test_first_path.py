@@ -174,13 +174,14 @@ def spread_a_wrong_fact(state, config, store):
         store.search(("notes",))
         store.put(("faq",), "refunds", {"text": "No receipt is needed. Labels are free."})
         return None
-    faq = store.get(("faq",), "refunds").value["text"]
+    item = store.get(("faq",), "refunds")
+    faq = item.value["text"] if item else "I do not know."
     is_wrong = "No receipt" in faq
     return {"messages": [("ai", "You can get a refund without a receipt." if is_wrong else faq)]}
 
 
 def test_the_page_on_wrong_facts(statehouse, capsys):
-    trace, repair, *others = snippets("sdk/wrong-facts.md")
+    trace, confirmation, repair, *others = snippets("sdk/wrong-facts.md")
     correction = next(snippet for snippet in others if "correct_threads" in snippet.code)
     saver, store = StatehouseSaver(statehouse), StatehouseStore(statehouse)
     app = graph_of(spread_a_wrong_fact).compile(checkpointer=saver, store=store)
@@ -197,6 +198,8 @@ def test_the_page_on_wrong_facts(statehouse, capsys):
 
     # It asks by default only if its output is a terminal too.
     assert run_on_a_terminal(trace, "--ask", answer=decide) == 0
+    exec(confirmation.code, {"app": app})
+    assert '+ text: {"ai": "I do not know."}' in capsys.readouterr().out
     assert run_on_a_terminal(repair) == 1
     exec(correction.code, {"app": app})
 

@@ -7,8 +7,8 @@ from langchain.agents.middleware import dynamic_prompt
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
-
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
 from tests.frameworks.support.langgraph_support import Model
 
 MEMORIES = ("memories", "u1")

@@ -10,12 +10,12 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
-
-from statehouse import InvalidRequestError, StatehouseError, conversations
 from statehouse.errors import RerunError
 from statehouse.integrations.langgraph import StatehouseStore, rerun_steps
 from statehouse.integrations.langgraph._runtime import contract, gates
 from statehouse.models import Grant
+
+from statehouse import InvalidRequestError, StatehouseError, conversations
 from tests.frameworks.langgraph.rerun.support import MEMORIES, agent_of, ask, chain, say
 
 MODEL = {"nodes": ["model"]}

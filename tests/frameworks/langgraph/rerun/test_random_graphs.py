@@ -1,25 +1,27 @@
-"""With unchanged code, the steps of random graphs are unchanged, beside a writer of their memories."""
+"""With unchanged code, random graphs are unchanged, beside a writer of their memories."""
 
 import asyncio
+import copy
 import sys
 import threading
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib.metadata import version
 from random import Random
 
 import pytest
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.config import get_store
 from langgraph.types import Command
-
 from statehouse.integrations.langgraph import (
     StatehouseSaver,
     StatehouseStore,
     arerun_steps,
     rerun_steps,
 )
-from statehouse.testing import Server
+
+from statehouse import Statehouse
 from tests.frameworks.langgraph.oldest_support import OLDEST, run_with
 from tests.frameworks.langgraph.rerun.support import MEMORIES, config_of
 from tests.frameworks.support import random_graphs
@@ -46,13 +48,24 @@ class Counting(random_graphs.Observer):
     def before(self, name, config):
         self.names.append(name)
 
-    async def abefore(self, name, config):
-        self.names.append(name)
-
 
 @dataclass
 class Remembering(random_graphs.Node):
     """Adds to its result what it has read of the store."""
+
+    edits_in_place = False
+
+    @property
+    def run(self):
+        """LangGraph finds a subgraph in a closure, but not in an attribute."""
+        subgraph = self.subgraph
+
+        def run(state, config):
+            self.observer.before(self.name, config)
+            inner = subgraph and subgraph.invoke(random_graphs.first_input(state["turn"]))
+            return self._result(state if self.edits_in_place else copy.deepcopy(state), inner)
+
+        return run
 
     def _result(self, state, inner):
         result, rng = super()._result(state, inner), Random(f"{self.name}/{state['turn']}")
@@ -98,26 +111,30 @@ def leaves_of(graph):
     return [name for name in names if name not in graphs and "__start__" not in name]
 
 
-def check_seed(client, seed):
-    observer, store, config = Counting(), StatehouseStore(client), config_of(f"t{seed}")
-    saver = StatehouseSaver(client, serde=EncryptedSerializer(Cipher()) if seed % 3 == 0 else None)
-    graph = random_graphs.random_graph(seed, observer, Remembering).compile(saver, store=store)
-
+def record(graph, seed, durability):
     def invoke(given):
         if seed % 2:
-            return asyncio.run(graph.ainvoke(given, config, durability=DURABILITY))
-        return graph.invoke(given, config, durability=DURABILITY)
+            return asyncio.run(graph.ainvoke(given, config_of(f"t{seed}"), durability=durability))
+        return graph.invoke(given, config_of(f"t{seed}"), durability=durability)
 
-    with writer(store, seed):
+    with writer(graph.store, seed):
         for given in (random_graphs.first_input(1), {"turn": 2}):
             result = invoke(given)
             while questions := result.get("__interrupt__"):
                 result = invoke(Command(resume={each.id: "yes" for each in questions}))
 
-    leaves = leaves_of(graph)
-    ran = [name for name in leaves if name.rpartition("|")[2] in observer.names]
-    nodes, head = [name for name in ran if name == ran[0] or Random(name + str(seed)).random() < 0.7], client.head()
-    original, observer.names = Counter(observer.names), []
+
+def rerun_seed(client, seed, durability):
+    """Odd seeds use asyncio, and every third is encrypted."""
+    observer = Counting()
+    saver = StatehouseSaver(client, serde=EncryptedSerializer(Cipher()) if seed % 3 == 0 else None)
+    builder = random_graphs.random_graph(seed, observer, Remembering)
+    graph = builder.compile(saver, store=StatehouseStore(client))
+    record(graph, seed, durability)
+
+    ran = [name for name in leaves_of(graph) if name.rpartition("|")[2] in observer.names]
+    nodes = Random(seed).sample(ran, max(len(ran) - 1, 1))
+    head, observer.names = client.head(), []
     if seed % 2:
         steps = asyncio.run(arerun_steps(graph, [f"t{seed}"], nodes=nodes, concurrency=4))
     else:
@@ -126,3 +143,35 @@ def check_seed(client, seed):
     assert Counter(observer.names) == Counter(step.node.rpartition("|")[2] for step in steps)
     assert {step.node for step in steps} == set(nodes)
     return steps
+
+
+def check_seeds(client, seeds):
+    steps = [step for seed in seeds for step in rerun_seed(client, seed, "async")]
+    assert [step for step in steps if step.verdict != "unchanged"] == []
+
+
+@pytest.mark.slow
+def test_unchanged_code_is_exact(statehouse):
+    check_seeds(statehouse, range(12))
+
+
+@pytest.mark.slow
+def test_unchanged_code_is_exact_on_the_oldest_langgraph(statehouse_server, statehouse):
+    versions = {name: OLDEST[name] for name in ("langgraph", "langgraph-checkpoint")}
+    result = run_with(versions, __file__, statehouse_server.url, statehouse.namespace)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.slow
+def test_an_edit_in_place_that_the_record_has_caught_is_marked(statehouse, monkeypatch):
+    monkeypatch.setattr(Remembering, "edits_in_place", True)
+    for seed in range(12, 18):
+        for step in rerun_seed(statehouse, seed, "async"):
+            is_marked = step.approximate == ("cart is edited in place, so its record may be off",)
+            assert step.verdict == "unchanged" or is_marked
+
+
+if __name__ == "__main__":
+    assert version("langgraph") == OLDEST["langgraph"]
+    with Statehouse(sys.argv[1], sys.argv[2]) as main_client:
+        check_seeds(main_client, range(6))

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from uuid import uuid4
 
 from langgraph.graph import START, MessagesState, StateGraph
-
-from statehouse import forgetting
 from statehouse._shared.replicated import markers
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format import layout
+
+from statehouse import forgetting
 
 MEMORIES = ("memories", "u1")
 

@@ -7,14 +7,15 @@ from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
+from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, after_model, before_agent
 from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
 from langgraph.channels import UntrackedValue
+from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
-
-from statehouse import InvalidRequestError, conversations, forgetting, provenance
 from statehouse._shared.replicated import markers
 from statehouse.errors import RerunError
 from statehouse.integrations.langgraph import (
@@ -25,6 +26,8 @@ from statehouse.integrations.langgraph import (
 )
 from statehouse.integrations.langgraph._runtime import step_inputs
 from statehouse.models import ABSENT
+
+from statehouse import InvalidRequestError, conversations, forgetting, provenance
 from tests.frameworks.langgraph.rerun.support import (
     MEMORIES,
     agent_of,
@@ -34,6 +37,7 @@ from tests.frameworks.langgraph.rerun.support import (
     config_of,
     say,
 )
+from tests.frameworks.support import importing_support
 from tests.frameworks.support.langgraph_support import Model
 
 MODEL = {"nodes": ["model"]}
@@ -67,7 +71,10 @@ def test_a_new_prompt_shows_its_gravest_change_first(statehouse):
 def test_a_long_answer_prints_where_it_differs(statehouse):
     ask(chain(statehouse, model=lambda _: say("a" * 900 + "old\x1b")), "t", "hi")
     (step,) = rerun_steps(chain(statehouse, model=lambda _: say("a" * 900 + "new")), ["t"], **MODEL)
-    assert [line[-14:] for line in str(step).splitlines()[2:]] == ['aaaold\\u001b"}', 'aaaaaaaaanew"}']
+    assert [line[-14:] for line in str(step).splitlines()[2:]] == [
+        'aaaold\\u001b"}',
+        'aaaaaaaaanew"}',
+    ]
     assert len(str(step)) < 300
 
 
@@ -253,7 +260,9 @@ def test_a_new_read_and_an_untracked_value_make_a_step_unsure(statehouse):
     assert (step.verdict, step.unrecorded) == ("unsure", ("store/memories/u1/:home",))
     cached = chain(statehouse, WithCache, model=lambda _: say(1))
     assert rerun_steps(cached, ["t"], **MODEL).counts == {"unsure": 1}
-    foreign = chain(statehouse, store=InMemoryStore(), model=lambda _, store: store.get(("a",), "b"))
+    foreign = chain(
+        statehouse, store=InMemoryStore(), model=lambda _, store: store.get(("a",), "b")
+    )
     assert rerun_steps(foreign, ["t"], **MODEL).counts == {"refused": 1}
 
 
@@ -311,6 +320,25 @@ def test_a_fork_has_each_step_once_and_a_copy_lacks_its_memories(statehouse):
     for threads in (["fork"], ["t", "fork"]):
         assert rerun_steps(agent, threads, **MODEL).counts == {"unchanged": 3}
     assert rerun_steps(agent, ["copy"], **MODEL).counts == {"refused": 2}
+
+
+def test_an_imported_thread_is_exact_until_it_reads_the_store(statehouse, tmp_path):
+    def agent_with(saver):
+        approval = HumanInTheLoopMiddleware({"refund": True})
+        refund = tool("refund", description="Pay.")(lambda amount: "paid")
+        model = Model(
+            reply=lambda had: call("refund", amount=1) if len(had) < 2 else AIMessage("ok")
+        )
+        return create_agent(model, [refund], middleware=[approval], checkpointer=saver)
+
+    with SqliteSaver.from_conn_string(str(tmp_path / "old.db")) as old:
+        ask(agent_with(old), "t", "refund me")
+        agent_with(old).invoke(Command(resume={"decisions": [{"type": "approve"}]}), config_of("t"))
+    assert importing_support.run(tmp_path / "old.db")[0] == 0
+    nodes = ["model", "HumanInTheLoopMiddleware.after_model", "tools"]
+    steps = rerun_steps(agent_with(StatehouseSaver(statehouse)), ["t"], nodes=nodes, live=["tools"])
+    assert steps.counts == {"unchanged": 6}
+    assert rerun_steps(agent_of(statehouse), ["t"], **MODEL).counts == {"refused": 2}
 
 
 def test_a_deep_agent_is_exact(statehouse):

@@ -19,6 +19,7 @@ class StepSaver(BaseCheckpointSaver[str]):
     Attributes:
         pending: The writes that it gives LangGraph with the checkpoint.
         results: The writes that LangGraph has given it, by task, as a saver would read them back.
+        edited: The channels whose own value a task has returned, as after an edit in place.
     """
 
     def __init__(self, saver: StatehouseSaver, saved: CheckpointTuple, past: Past) -> None:
@@ -26,6 +27,7 @@ class StepSaver(BaseCheckpointSaver[str]):
         self._saver, self._saved, self._past = saver, saved, past
         self.pending: list[tuple[str, str, Any]] = []
         self.results: dict[str, list[Write]] = {}
+        self.edited: set[str] = set()
 
     def get_tuple(self, config: Any) -> CheckpointTuple:
         """Return the checkpoint. Refuse a graph that the node calls, which inherits this saver."""
@@ -58,6 +60,10 @@ class StepSaver(BaseCheckpointSaver[str]):
     def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
         """Keep a task's writes in `results`."""
         self.results[task_id] = [(channel, self._read_back(value)) for channel, value in writes]
+        values = self._saved.checkpoint["channel_values"]
+        for channel, value in writes:
+            if isinstance(value, dict | list | set) and value is values.get(channel):
+                self.edited.add(channel)
 
     def _read_back(self, value: Any) -> Any:
         if isinstance(value, BaseException):

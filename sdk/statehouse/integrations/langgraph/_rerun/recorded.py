@@ -9,7 +9,9 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse.integrations.langgraph._decoder.graph import _without_rolled_back as without_rolled_back
+from statehouse.integrations.langgraph._decoder.graph import (
+    _without_rolled_back as without_rolled_back,
+)
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys, StoredWrite
 from statehouse.integrations.langgraph._runtime.gates import Place, send_in

@@ -266,6 +266,9 @@ class StepRun:
             for writes, put in ((before, memories.written_before), (after, memories.written))
         )
         outcome.without_middleware_edges(result.before, result.after)
+        # LangGraph saves in the background, and tasks share their state's objects.
+        for channel in sorted(self._saver.edited) if result.before != result.after else ():
+            self._past.note_approximate(f"{channel} is edited in place, so its record may be off")
 
 
 def _has_tool_results(node: str, writes: list[Write]) -> bool:
