@@ -23,8 +23,9 @@ from statehouse.integrations.langgraph import (
 
 from statehouse import Statehouse
 from tests.frameworks.langgraph.oldest_support import OLDEST, run_with
-from tests.frameworks.langgraph.rerun.support import MEMORIES, config_of
 from tests.frameworks.support import random_graphs
+
+MEMORIES = ("memories", "u1")
 
 
 def text_of(item):
@@ -111,11 +112,13 @@ def leaves_of(graph):
     return [name for name in names if name not in graphs and "__start__" not in name]
 
 
-def record(graph, seed, durability):
+def record(graph, seed):
+    config = {"configurable": {"thread_id": f"t{seed}"}}
+
     def invoke(given):
         if seed % 2:
-            return asyncio.run(graph.ainvoke(given, config_of(f"t{seed}"), durability=durability))
-        return graph.invoke(given, config_of(f"t{seed}"), durability=durability)
+            return asyncio.run(graph.ainvoke(given, config))
+        return graph.invoke(given, config)
 
     with writer(graph.store, seed):
         for given in (random_graphs.first_input(1), {"turn": 2}):
@@ -124,13 +127,13 @@ def record(graph, seed, durability):
                 result = invoke(Command(resume={each.id: "yes" for each in questions}))
 
 
-def rerun_seed(client, seed, durability):
+def rerun_seed(client, seed):
     """Odd seeds use asyncio, and every third is encrypted."""
     observer = Counting()
     saver = StatehouseSaver(client, serde=EncryptedSerializer(Cipher()) if seed % 3 == 0 else None)
     builder = random_graphs.random_graph(seed, observer, Remembering)
     graph = builder.compile(saver, store=StatehouseStore(client))
-    record(graph, seed, durability)
+    record(graph, seed)
 
     ran = [name for name in leaves_of(graph) if name.rpartition("|")[2] in observer.names]
     nodes = Random(seed).sample(ran, max(len(ran) - 1, 1))
@@ -146,7 +149,7 @@ def rerun_seed(client, seed, durability):
 
 
 def check_seeds(client, seeds):
-    steps = [step for seed in seeds for step in rerun_seed(client, seed, "async")]
+    steps = [step for seed in seeds for step in rerun_seed(client, seed)]
     assert [step for step in steps if step.verdict != "unchanged"] == []
 
 
@@ -166,7 +169,7 @@ def test_unchanged_code_is_exact_on_the_oldest_langgraph(statehouse_server, stat
 def test_an_edit_in_place_that_the_record_has_caught_is_marked(statehouse, monkeypatch):
     monkeypatch.setattr(Remembering, "edits_in_place", True)
     for seed in range(12, 18):
-        for step in rerun_seed(statehouse, seed, "async"):
+        for step in rerun_seed(statehouse, seed):
             is_marked = step.approximate == ("cart is edited in place, so its record may be off",)
             assert step.verdict == "unchanged" or is_marked
 

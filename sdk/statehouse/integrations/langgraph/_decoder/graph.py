@@ -520,8 +520,8 @@ class GraphReader:
         records = []
         for row in rows:
             versions: list[Any] = []
-            if row.version > 1 and (is_stop_key(row.key) or row.key.endswith(_RESUME_KEY_SUFFIX)):
-                versions = _without_rolled_back(await self.source.versions_up_to(row))
+            if may_hide_attempts(row):
+                versions = without_rolled_back(await self.source.versions_up_to(row))
             records += versions or [row]
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
@@ -533,7 +533,12 @@ def _checked_chunk(row: StateResult | Placeholder) -> StateResult | Placeholder:
     return row if is_valid else Placeholder.of("malformed")
 
 
-def _without_rolled_back(versions: list[KeyVersion]) -> list[KeyVersion]:
+def may_hide_attempts(row: StateResult) -> bool:
+    """Return whether a record of writes is one that each attempt overwrites, and was."""
+    return row.version > 1 and (is_stop_key(row.key) or row.key.endswith(_RESUME_KEY_SUFFIX))
+
+
+def without_rolled_back(versions: list[KeyVersion]) -> list[KeyVersion]:
     """Return the versions of a control write that have a value, and that no rollback has undone."""
     kept: list[KeyVersion] = []
     for version in versions:

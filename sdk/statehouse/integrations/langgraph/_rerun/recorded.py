@@ -9,8 +9,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse.integrations.langgraph._decoder.graph import (
-    _without_rolled_back as without_rolled_back,
+from statehouse.integrations.langgraph._decoder.graph import may_hide_attempts, without_rolled_back
 )
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys, StoredWrite
@@ -160,7 +159,7 @@ def _is_result_of(step: Superstep, parent: Superstep) -> bool:
 
 async def _versions(client: AsyncStatehouse, thread: str, row: Any) -> list[Any]:
     """Return a record of writes, with the versions that later attempts have overwritten."""
-    if row.version < 2 or not row.key.endswith(("/-1", "/-3", "/-4")):
+    if not may_hide_attempts(row):
         return [row]
     versions = [version async for version in client.history(thread, row.key, end_ts=row.commit_ts)]
     return without_rolled_back(versions) or [row]

@@ -160,10 +160,8 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
         "a task's run": all(context.attachment_of(config) is seen for config in configs),
         "a run's control": control is not None and context.control_of(task.config) is control,
         "a run's context": all(
-            context.context_field(config, "text") == _NAME
-            for config in (seen["load"], task.config, result_config)
+            context.context_field(config, "text") == _NAME for config in (seen["load"], task.config)
         ),
-        "a run's own settings": not context.own_settings(result_config),
         "a task's checkpoint": task.checkpoints == {"": checkpoint_id},
         "a task's path": task.path == f"node:{task.id}",
         "a run's durability": all(context.durability_of(config) == "sync" for config in configs),
@@ -185,10 +183,11 @@ class _GateProbe(InMemorySaver):
         super().__init__()
         self.arrivals: dict[gates.Place, gates.Arrival] = {}
         self.paths: dict[str, str] = {}
+        self.result_config: Any = {}
         self.calls: list[Any] = []
 
     def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
-        self.paths[task_id] = task_path
+        self.paths[task_id], self.result_config = task_path, config
         super().put_writes(config, writes, task_id, task_path)
 
     def admit(self, task: gates.Arrival) -> bool:
@@ -213,7 +212,7 @@ def _broken_gates() -> list[str]:
     original = builder.compile(InMemorySaver(), name=_NAME)
     graph = gates.with_storage(gates.gated(original), probe, None)
     config = {"configurable": gates.with_gatekeeper({"thread_id": _NAME}, probe.admit)}
-    graph.invoke({"text": _NAME}, config)
+    graph.invoke({"text": _NAME}, config, context=_NAME)
     tasks = {
         gates.place_of(task.name, task.path): task.id for task in graph.get_state(config).tasks
     }
@@ -223,6 +222,8 @@ def _broken_gates() -> list[str]:
         "a task's place": len(tasks) == 3 and arrived == tasks,
         "a Send's position": gates.send_in(probe.paths[tasks[probe.admitted]]) == 1,
         "a node's runnable": gates.runnable_of(original, "node") is builder.nodes["node"].runnable,
+        "a result's settings": not context.own_settings(probe.result_config),
+        "a result's context": context.context_of(probe.result_config) == _NAME,
         "a node's input": gates.untracked_inputs(original, "node") == [],
     }
     return [name for name, holds in parts.items() if not holds]
