@@ -64,7 +64,9 @@ def refusing(result: StepRerun) -> Iterator[None]:
     except LostValueError as error:
         result.error = _lost(str(error))
     except Exception as error:
-        result.error = error.with_traceback(None)  # Its frames hold the step's state.
+        result.error = error
+    if result.error is not None:  # The frames hold the step's state.
+        result.error.__traceback__ = result.error.__context__ = None
 
 
 def _lost(problem: str) -> RerunError:
@@ -106,7 +108,7 @@ class Loader:
         tasks = [self._tasks.popleft() for _ in range(min(len(self._tasks), _BATCH_TASKS))]
         commits_of_all = [attempt.commit_ts for task in tasks for attempt in task.attempts]
         pasts = iter(await load_pasts(client, self._backtest, commits_of_all))
-        batch = []
+        batch: list[tuple[StepRerun, StepRun | None]] = []
         for task, rows in zip(tasks, await self._read_chunks(client, tasks), strict=True):
             own_pasts, run = [next(pasts) for _ in task.attempts], None
             with refusing(task.result):

@@ -52,7 +52,7 @@ class PastStore:
         self._read_at: dict[Version, int] = {
             (read.namespace, read.agent_id, read.key, read.version): read.read_at
             for past in reversed(pasts)
-            for read in past.decoded.reads
+            for read in past.decoded.reads or ()
             if read.agent_id.startswith(AGENTS)
         }
         self._unread = set(self._read_at)

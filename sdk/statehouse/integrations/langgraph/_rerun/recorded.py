@@ -10,7 +10,6 @@ from urllib.parse import unquote
 
 from statehouse import AsyncStatehouse, Scan
 from statehouse.integrations.langgraph._decoder.graph import may_hide_attempts, without_rolled_back
-)
 from statehouse.integrations.langgraph._format import layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys, StoredWrite
 from statehouse.integrations.langgraph._runtime.gates import Place, send_in

@@ -186,7 +186,7 @@ class _Plan:
 
 def _names(option: str, names: Iterable[str]) -> frozenset[str]:
     is_list = isinstance(names, Iterable) and not isinstance(names, str | bytes)
-    listed = list(names) if is_list else [None]
+    listed: list[Any] = list(names) if is_list else [None]
     if not all(isinstance(name, str) for name in listed):
         raise InvalidRequestError(f'{option} is {names!r:.60}; pass a list, such as ["model"]')
     return frozenset(listed)
