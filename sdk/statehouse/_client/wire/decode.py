@@ -27,6 +27,7 @@ from statehouse.models.events import (
     Metadata,
     Operation,
     Proof,
+    Read,
     ReplayEvent,
     SystemChange,
 )
@@ -141,6 +142,12 @@ def add_context(
         for operation, message in zip(decoded.operations, event.operations, strict=True):
             if operation.system_change is None:
                 operation.before = result_of(message.before, event.commit_ts)
+
+
+def _read_of(read: state_pb2.Read) -> Read:
+    """Decode a read, faster than `to_model` would: a backtest has several for each commit."""
+    names = read.namespace, read.agent_id, read.key
+    return Read(*names, read.version, read.commit_ts, read.observed, read.rank, read.read_at)
 
 
 def _proof_of(event: state_pb2.Event) -> Proof:
@@ -299,6 +306,7 @@ def _label_of(message: history_pb2.Label) -> history.Label:
 
 
 _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
+    "Read": _read_of,
     **{
         kind.__name__: partial(to_model, kind)
         for kind in (
@@ -308,7 +316,6 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
             cluster.Member,
             cluster.StateCopy,
             cluster.StateFile,
-            events.Read,
             history.FieldBlame,
             history.ForkPoint,
             activity.RecentAgent,
