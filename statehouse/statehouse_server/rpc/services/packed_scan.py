@@ -38,7 +38,7 @@ class PackedScan:
             yield from (None,) if span is None else self._records_of(span)
 
     def build(self, records: list[state_pb2.Record]) -> state_pb2.ScanResponse:
-        return state_pb2.ScanResponse(records=records, served_at=self._at, has_ttls=True)
+        return state_pb2.ScanResponse(records=records, served_at=self._at)
 
     def _records_of(self, span: Span) -> Parts:
         may_have_ttls = yield from self._commits_with_actions(span.page)

@@ -125,7 +125,7 @@ class _Reply:
         return _Found(agent_id, record, is_untested, ttl_us)
 
     def build(self, rows: list[_Found | Selected]) -> ScanResponse:
-        response = ScanResponse(served_at=self._at, has_ttls=self._request.with_ttl)
+        response = ScanResponse(served_at=self._at)
         response.selected.SetInParent()
         response.selected.compares_by_kind = self._request.selection.compares_by_kind
         for row in rows:
