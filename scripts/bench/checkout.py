@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.16.0"
-RELEASE_COMMIT: Final = "822227a4"
+RELEASE: Final = "0.17.0"
+RELEASE_COMMIT: Final = "4ba68dff4"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
