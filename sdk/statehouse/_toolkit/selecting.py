@@ -1,5 +1,7 @@
 """Lists, counts and searches that the node selects, also across agents."""
 
+import sys
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from statehouse_proto.v2 import state_pb2 as state
@@ -12,6 +14,7 @@ from statehouse._client.calls.search.search_in_node import Found
 from statehouse._client.calls.selection import Filter as Filter
 from statehouse._client.calls.selection import Name, Row
 from statehouse._client.wire import requests
+from statehouse._shared.selection.conditions import Condition
 from statehouse._toolkit.views import scope_of, session_of
 from statehouse.models.history import ReadOptions
 from statehouse.models.state import At
@@ -49,6 +52,16 @@ async def newest_rows(
     rows = Rows(await session_of(client).run(selection.rows, request, filter, *page))
     rows.served_at = selection.served_at(request)
     return rows
+
+
+async def candidate_rows(
+    client: AsyncStatehouse, keys: Keys, conditions: Sequence[Condition], at: At | None = None
+) -> list[Row]:
+    """Return empty previews of the records that meet the conditions, or that no node can test."""
+    request = _selection(client, keys, at, only_items=keys.only_items)
+    request.preview_bytes = 0
+    filter = Filter(conditions, keeps_previews=True)
+    return await session_of(client).run(selection.rows, request, filter, 0, sys.maxsize)
 
 
 async def list_paths(

@@ -52,11 +52,13 @@ class Filter(NamedTuple):
         conditions: What their fields must meet.
         fields_of: Returns the fields of a record that the client tests.
         accepts: A further test of an agent id and a record, which the node cannot make.
+        keeps_previews: Whether a preview is returned untested, instead of being read whole.
     """
 
     conditions: Sequence[Condition] = ()
     fields_of: Callable[[StateResult], Mapping[str, Any]] = _plain_fields
     accepts: Callable[[str, StateResult], bool] | None = None
+    keeps_previews: bool = False
 
 
 def selecting(request: state.ScanRequest, agent_id: str, **fields: Any) -> state.ScanRequest:
@@ -201,6 +203,8 @@ class _Pages:
         """Return a row with its sort values, or None if it is not wanted."""
         record, accepts = row.record, self._filter.accepts
         if isinstance(record.value, Preview):
+            if self._filter.keeps_previews:
+                return row
             name, at = (row.agent_id, record.key), record.served_at
             (whole,) = await read_records(self._session, self._request, [name], at)
             record = decode.result_of(whole, at, record.key)

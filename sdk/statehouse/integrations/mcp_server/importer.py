@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, TooLargeError
-from statehouse._toolkit.batching import batches
+from statehouse._toolkit.batching import OPERATIONS_MAX, batches
 from statehouse.conversations._threads.generations import last_removal, replay_generations
 from statehouse.errors import InvalidValueError
 from statehouse.integrations._base.clients import verifying
@@ -21,11 +21,10 @@ from statehouse.integrations.mcp_server.graph import (
     GraphSnapshot,
     Identity,
     Record,
-    Wanted,
     identity_of,
     merge_observations,
-    read_snapshot,
 )
+from statehouse.integrations.mcp_server.lookup import GETS_MAX, look_up
 
 
 @dataclass(slots=True)
@@ -70,6 +69,8 @@ class GraphImporter:
         self._has_erasure = False
         self._ever_stored: dict[Identity, set[str]] = {}
         """The observations that each entity has ever had. A relation has none."""
+        self._keys: dict[Identity, set[str]] = {}
+        """The keys that each has had. A selection per batch would filter the whole graph."""
 
     async def load(self, lines: Iterable[str]) -> Imported:
         """Import the lines of a file.
@@ -83,16 +84,20 @@ class GraphImporter:
             (number, _parse(number, line)) for number, line in enumerate(lines, 1) if line.strip()
         ]
         total = Imported()
-        for batch in batches(numbered, lambda item: len(json.dumps(item[1]))):
+        # With more lines than GETS_MAX, each batch of a repeat would scan the whole graph.
+        cost = OPERATIONS_MAX // GETS_MAX
+        for batch in batches(numbered, lambda item: len(json.dumps(item[1])), cost):
             total.add(await self._client.transact(partial(self._import, batch), actor="mcp"))
         return total
 
     async def _import(self, batch: list[tuple[int, Record]], tx: AsyncTransaction) -> Imported:
-        wanted = Wanted(identity_of(record) for _, record in batch)
-        graph = await read_snapshot(self._client, tx, self._agent_id, wanted)
+        async def find_keys() -> set[str]:
+            await self._read_history()
+            return {key for _, record in batch for key in self._keys.get(identity_of(record), ())}
+
+        graph = GraphSnapshot(await look_up(tx, self._agent_id, PREFIXES, find_keys))
         imported, lines = Imported(), [line for line in batch if not _is_stored(line[1], graph)]
         if lines:
-            await self._read_history()
             tx.require(self._agent_id, unchanged_since=self._read_through)
         for number, record in lines:
             self._import_line(tx, graph, number, record, imported)
@@ -142,14 +147,22 @@ class GraphImporter:
             # Removing the whole agent is how to start over, which only its erasures outlast.
             async for event in replay_generations(self._client, self._agent_id, preview_bytes=0):
                 self._has_erasure |= bool(erasures_in(event, PREFIXES))
+        needs_scan = not self._read_through
         async for event in self._client.replay(self._agent_id, self._read_through or None):
             self._has_erasure |= bool(erasures_in(event, PREFIXES))
             if event.commit_ts <= removed_at:
                 continue
             for operation in event.operations:
+                # A fork brings keys that no event lists.
+                needs_scan |= operation.system_change is not None
                 if operation.key.startswith(PREFIXES) and (name := identity_of(operation.value)):
                     observations = self._ever_stored.setdefault(name, set())
                     observations |= _observations(operation.value)
+                    self._keys.setdefault(name, set()).add(operation.key)
+        if needs_scan:
+            for prefix in PREFIXES:
+                for row in await self._client.scan_prefix(self._agent_id, prefix):
+                    self._keys.setdefault(identity_of(row.value), set()).add(row.key)
         self._read_through = head
 
 

@@ -51,6 +51,7 @@ class Memory:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
+        self._facts = recall.Facts(self._client, agent_id)
         self._lock = asyncio.Lock()
         """Serializes writes, which could conflict."""
 
@@ -94,14 +95,10 @@ class Memory:
         """
         page = prefix, max(limit, 0), point(at)
         if query.strip():
-            rows = await recall.best(self._client, self._agent_id, query, *page)
+            rows = await self._facts.best(query, *page)
         else:
             rows = await recall.newest(self._client, self._agent_id, *page)
-        facts = [row.to_dict() | _fact(row) for row in rows]
-        return [
-            {"key": fact["key"], "value": fact["value"], "when": fact["committed_at"]}
-            for fact in facts
-        ]
+        return list(map(_recalled, rows))
 
     async def forget(self, key: str, erase: bool = False, reason: str = "") -> dict[str, Any]:
         """Delete a fact, so that recall no longer finds it. The result says if history keeps it.
@@ -179,7 +176,7 @@ class Memory:
 
     async def _storage_keys(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
         """Return the keys that currently store a fact, and the key for its next version."""
-        find_keys = partial(recall.keys_of, self._client, self._agent_id, [key])
+        find_keys = partial(self._facts.keys_of, [key])
         lookup = await look_up(tx, self._agent_id, [FACT_PREFIX], find_keys)
         storage_keys = [row.key for row in lookup.rows if _fact_key(row) == key]
         return storage_keys, next(
@@ -222,6 +219,12 @@ def _fact(version: StateResult | Operation) -> dict[str, Any]:
     if GENERATED_KEY.fullmatch(version.key) and fields.get("exists") is False:
         return {}
     return fact_in(version.key, fields["value"])
+
+
+def _recalled(row: StateResult) -> dict[str, Any]:
+    fields = row.to_dict()
+    fields |= fact_in(row.key, fields["value"])
+    return {"key": fields["key"], "value": fields["value"], "when": fields["committed_at"]}
 
 
 def _fact_key(version: StateResult | Operation) -> str | None:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Collection
 from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from statehouse import AsyncStatehouse, StateResult
 from statehouse._client.algorithms.search import hints
@@ -17,40 +17,44 @@ from statehouse._toolkit.batching import batches
 from statehouse._toolkit.selecting import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import fit_name, fit_prefix
+from statehouse.integrations.mcp_server.lookup import KeyFinder
 from statehouse.models.state import At
 
 _GROWTH_FACTOR: Final = 4
 """Each further read takes so many times more rows, because some were no wanted facts."""
 
 
-async def best(
-    client: AsyncStatehouse, agent_id: str, query: str, prefix: str, limit: int, at: At | None
-) -> list[StateResult]:
-    """Return the facts whose names have a prefix, and that best match a query."""
-    where = hints.Where(lambda row: _name(row).startswith(prefix), ())
-    search = partial(client.search, agent_id, query, limit=limit, text=_TEXT, where=where)
-    rows = [hit.record for hit in await search(at=at)]
-    if rows and await _has_other_keys(client, agent_id, rows):
-        rows = [hit.record for hit in await search(at=rows[0].served_at, distinct=_name)]
-    return rows
+class Facts:
+    """Finds the facts of one agent by their words or their names."""
 
+    def __init__(self, client: AsyncStatehouse, agent_id: str) -> None:
+        self._client = client
+        self._agent_id = agent_id
+        self._finder = KeyFinder(client, agent_id, (FACT_PREFIX,), _name)
 
-async def _has_other_keys(client: AsyncStatehouse, agent_id: str, rows: list[StateResult]) -> bool:
-    """Return whether one of these facts is stored more than once."""
-    client = await client.as_of(rows[0].served_at, agent_id)
-    names = {_name(row) for row in rows}
-    keys = await keys_of(client, agent_id, names)
-    return len(keys.union(row.key for row in rows)) > len(names)
+    async def best(self, query: str, prefix: str, limit: int, at: At | None) -> list[StateResult]:
+        """Return the facts whose names have a prefix, and that best match a query."""
+        where = hints.Where(lambda row: _name(row).startswith(prefix), ())
+        options: dict[str, Any] = {"limit": limit, "text": _TEXT, "where": where}
+        search = partial(self._client.search, self._agent_id, query, **options)
+        rows = [hit.record for hit in await search(at=at)]
+        if rows and await self._may_have_other_keys(rows):
+            rows = [hit.record for hit in await search(at=rows[0].served_at, distinct=_name)]
+        return rows
 
+    async def keys_of(self, names: Collection[str], at: int | None = None) -> set[str]:
+        """Return at least the keys that store the facts with these names."""
+        keys = await self._finder.find(names, [[("key", "$in", sorted(names))]], at)
+        for batch in batches([name for name in names if name and fit_name(name) == name], len):
+            plain = await self._client.get_many(self._agent_id, batch, at=at, preview_bytes=0)
+            keys.update(key for key, row in plain.items() if row.exists)
+        return keys
 
-async def keys_of(client: AsyncStatehouse, agent_id: str, names: Collection[str]) -> set[str]:
-    """Return the keys that store the facts with these names."""
-    filter = Filter([("key", "$in", sorted(names))])
-    named = await newest_rows(client, Keys(agent_id, FACT_PREFIX), filter, 0, sys.maxsize)
-    rows = [row.record for row in named]
-    for batch in batches([name for name in names if name and fit_name(name) == name], len):
-        rows += (await client.get_many(agent_id, batch)).values()
-    return {row.key for row in rows if row.exists and _name(row) in names}
+    async def _may_have_other_keys(self, rows: list[StateResult]) -> bool:
+        """Return False if each of these facts is stored only once."""
+        names = {_name(row) for row in rows}
+        keys = await self.keys_of(names, rows[0].served_at)
+        return len(keys.union(row.key for row in rows)) > len(names)
 
 
 async def newest(

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
+from statehouse._client.calls import selection
+from statehouse._client.session import downloads
 from statehouse._client.wire import decode
 from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.importer import GraphImporter
 from statehouse.integrations.mcp_server.lookup import look_up
 from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.limits import PART_BYTES_MAX
 
 from statehouse import AsyncStatehouse, ConflictError, NotFoundError
 
@@ -21,15 +26,16 @@ def with_client(use):
     asyncio.run(run())
 
 
+def entity(name, *observations):
+    return {"name": name, "entityType": "person", "observations": list(observations)}
+
+
 def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
     rows_read, result_of = [], decode.result_of
 
     def counting_result_of(record, *arguments):
         rows_read.append(record)
         return result_of(record, *arguments)
-
-    def entity(name):
-        return {"name": name, "entityType": "person", "observations": []}
 
     async def use(client):
         memory, graph = Memory(client, "memory"), Graph(client, "memory")
@@ -47,6 +53,72 @@ def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
 
     with_client(use)
     assert 0 < len(rows_read) < 50
+
+
+def test_a_large_value_is_downloaded_once_for_its_name(statehouse, monkeypatch):
+    large, parts, download = "x" * PART_BYTES_MAX, [], downloads._download
+
+    def counting_download(get_part, request, scope, digests):
+        parts.extend(digests)
+        return download(get_part, request, scope, digests)
+
+    async def use(client):
+        memory, graph = Memory(client, "memory"), Graph(client, "memory")
+        await memory.remember("large", large)
+        (key,) = statehouse.list_keys("memory")
+        await graph.create_entities([entity("large", large)])
+        monkeypatch.setattr(downloads, "_download", counting_download)
+        for name in ("a", "b", "c"):
+            await memory.remember(name, 1)
+            await graph.create_entities([entity(name)])
+        assert len(parts) == 4, "two values of two parts"
+
+        assert await graph.create_entities([entity("large")]) == {"entities": []}
+        await client.put("memory", key, {"key": "renamed", "value": large})
+        await memory.forget("renamed")
+        assert await client.get("memory", key) is None
+
+    with_client(use)
+
+
+def test_an_import_reads_each_line_a_few_times(statehouse, monkeypatch):
+    rows_read, result_of = [], decode.result_of
+    lines = [json.dumps({"type": "entity", **entity(str(number))}) for number in range(2500)]
+
+    def counting_result_of(record, *arguments):
+        rows_read.append(record)
+        return result_of(record, *arguments)
+
+    async def use(client):
+        for count in (len(lines), 0):
+            assert (await GraphImporter(client, "memory").load(lines)).entities == count
+
+    monkeypatch.setattr(decode, "result_of", counting_result_of)
+    monkeypatch.setattr(selection, "select", lambda *_: pytest.fail("it filters the whole graph"))
+    with_client(use)
+    assert len(lines) <= len(rows_read) < 2.5 * len(lines)
+
+
+def test_an_import_finds_inherited_entities_and_those_of_another_writer(statehouse, monkeypatch):
+    names = ["inherited", *map(str, range(600)), "late"]
+    lines = [json.dumps({"type": "entity", **entity(name, "imported")}) for name in names]
+    import_batch = GraphImporter._import
+
+    async def use(client):
+        async def after_another_writer(importer, batch, tx):
+            if batch[0][0] > 1:
+                await Graph(client, "memory").create_entities([entity("late", "other")])
+            return await import_batch(importer, batch, tx)
+
+        await Graph(client, "source").create_entities([entity("inherited", "other")])
+        await client.fork("source", "memory")
+        monkeypatch.setattr(GraphImporter, "_import", after_another_writer)
+        assert (await GraphImporter(client, "memory").load(lines)).entities == 600
+        found = await Graph(client, "memory").open_nodes(["inherited", "late"])
+        assert [each["observations"] for each in found["entities"]] == [["other", "imported"]] * 2
+
+    with_client(use)
+    assert len(statehouse.list_keys("memory")) == len(names)
 
 
 def test_two_creations_of_one_name_conflict(statehouse):
