@@ -108,9 +108,10 @@ async def look_up(
 ) -> Lookup:
     """Read the keys that `find_keys` returns. New items get keys with one of the prefixes."""
     # This read comes first, so the keys are at least as new as the transaction's snapshot.
-    ends = [Scan(agent_id, prefix + _ID_PREFIX, limit=1, reverse=True) for prefix in prefixes]
     last_ids = [
-        _KEY_SEQUENCE_NUMBER.fullmatch(row.key) for end in await tx.read(*ends) for row in end
+        _KEY_SEQUENCE_NUMBER.fullmatch(key)
+        for prefix in prefixes
+        for key in await tx.list_keys(agent_id, prefix=prefix + _ID_PREFIX, limit=1, reverse=True)
     ]
     next_number = 1 + max((int(match[1], 16) for match in last_ids if match), default=0)
     keys = await find_keys()

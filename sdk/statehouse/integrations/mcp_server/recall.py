@@ -18,6 +18,7 @@ from statehouse._toolkit.selecting import Filter, Keys, newest_rows
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import fit_name, fit_prefix
 from statehouse.integrations.mcp_server.lookup import KeyFinder
+from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.state import At
 
 _GROWTH_FACTOR: Final = 4
@@ -74,6 +75,11 @@ async def newest(
                 return facts[:limit], rows.served_at
             count *= _GROWTH_FACTOR
 
+    if not prefix and 0 < limit <= GET_MANY_KEYS_MAX:
+        # Usually the last keys are all facts. A selection would rank every record in its pages.
+        last_rows = await client.tooling.recent_keys(agent_id, limit=limit, at=at)
+        if len(facts := _last_writes(last_rows, prefix)) == len(last_rows):
+            return facts
     facts, served_at = await newest_among(fit_prefix(prefix), Filter(), at)
     if not prefix:
         return facts

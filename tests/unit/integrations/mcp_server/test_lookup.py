@@ -104,12 +104,12 @@ def test_an_import_finds_inherited_entities_and_those_of_another_writer(statehou
     lines = [json.dumps({"type": "entity", **entity(name, "imported")}) for name in names]
     import_batch = GraphImporter._import
 
-    async def use(client):
-        async def after_another_writer(importer, batch, tx):
-            if batch[0][0] > 1:
-                await Graph(client, "memory").create_entities([entity("late", "other")])
-            return await import_batch(importer, batch, tx)
+    def after_another_writer(importer, batch, tx):
+        if batch[0][0] > 1:
+            statehouse.put("memory", "entity/late", entity("late", "other"))
+        return import_batch(importer, batch, tx)
 
+    async def use(client):
         await Graph(client, "source").create_entities([entity("inherited", "other")])
         await client.fork("source", "memory")
         monkeypatch.setattr(GraphImporter, "_import", after_another_writer)
