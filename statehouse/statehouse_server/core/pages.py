@@ -176,6 +176,12 @@ class Page:
                 page.remember_index(name, value.carried_over(origins))
         return page
 
+    def adopt(self, other: "Page") -> None:
+        """Takes over what was derived from another version of this page."""
+        changes = dict.fromkeys(other.row_keys) | dict(zip(self.row_keys, self.rows, strict=True))
+        for name, derived in other.replaced(changes)._derived.items():
+            self._keep(name, derived)
+
 
 def _merged(origins: list[int], values: list[Any], new_values: list[Any]) -> list[Any]:
     new = iter(new_values)

@@ -146,7 +146,7 @@ class PageReader:
                 entry = self._offer(keys, extent, page)
             row_keys = page.row_keys
             indexes = range(bisect_right(row_keys, start), count_up_to(row_keys, position))
-            yield from self._lend(page, indexes, entry)
+            yield from self._lend(page, indexes, entry, found)
             position, count_up_to = extent.start, bisect_right
             expected_rows -= len(indexes)
 
@@ -187,19 +187,25 @@ class PageReader:
                 rows = rows if extent.end < gap_end else None
                 entry = self._offer(keys, extent._replace(is_full=extent.end < end), page)
             indexes = range(bisect_right(page.row_keys, position), bisect_right(page.row_keys, end))
-            yield from self._lend(page, indexes, entry)
+            yield from self._lend(page, indexes, entry, found)
             position = extent.end
         return position
 
-    def _lend(self, page: Page, indexes: range, entry: Entry | None) -> Iterator[Span | Pause]:
+    def _lend(
+        self, page: Page, indexes: range, entry: Entry | None, found: Found | None
+    ) -> Iterator[Span | Pause]:
+        """`entry` has the page if it was kept, and `found` is what it was made from."""
         size_bytes = page.size_bytes
         try:
             yield Span(page, indexes, entry is not None) if indexes else None
         finally:
             self._room_bytes -= page.size_bytes
             has_derived = page.size_bytes != size_bytes
-            if entry is not None and has_derived:
-                self._pool.update(entry, page, self._at)
+            if has_derived and (entry := entry or (found.entry if found else None)):
+                # Beside a writer, a long search lags behind the pool. Its work must not be lost.
+                if entry.page is not page:
+                    entry.page.adopt(page)
+                self._pool.update(entry, entry.page, entry.at)
 
     def _offer(self, keys: Keys, extent: Extent, page: Page) -> Entry | None:
         self._pool.counts.misses += 1

@@ -4,10 +4,10 @@ import tracemalloc
 
 import pytest
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.pages import Scope
+from statehouse_server.core.pages import AgentScan, Column, Scope
 
 from tests.helpers.work import lines_executed
-from tests.oracle.writing import write
+from tests.oracle.writing import delete, write
 from tests.unit.storage.page_support import paged_store
 
 store = pytest.fixture(paged_store, name="store")
@@ -87,3 +87,25 @@ def test_marks_evict_pages_like_any_other_growth(store):
     store.write(*(write(f"k{number}", agent="agent-9") for number in range(60)))
     assert store.pool.counts.evictions
     assert store.pool.size_bytes <= store.pool.capacity_bytes
+
+
+def test_what_a_lagging_search_derives_serves_the_next_one(store):
+    scope, derived = Scope("default", "a"), []
+
+    def derive(rows):
+        derived.extend(rows)
+        return [row.value for row in rows]
+
+    def search(view):
+        spans = filter(None, view.page_reader(view.commit_ts).spans(AgentScan(scope)))
+        return [span.page.column(Column("values", derive, lambda *_: 1)) for span in spans]
+
+    store.write(*(write(f"k{number:02}") for number in range(50)))
+    store.read(scope)
+    with store.view() as lagging:
+        store.write(write("k00", b"2"), delete("k01"))
+        store.read(scope)
+        assert search(lagging) == [[b"1"] * 50]
+    with store.view() as view:
+        assert search(view) == [[b"2"] + [b"1"] * 48]
+    assert len(derived) == 51
