@@ -71,6 +71,14 @@ def test_only_a_live_effect_runs_and_only_for_a_new_request(client):
     assert (len(set(keys)), client.head().commit_ts) == (2, decided)
 
 
+def test_a_new_payment_fails_the_run_without_inviting_a_real_one(client):
+    payments = []
+    decided = client.put("claim", "verdict", "referred")
+    pay = lambda _: client.effect("claim", "run", "pay", payments.append, arguments=900)  # noqa: E731
+    assert_refused(rerun(client, decided, pay, live=["model"]), "would really be made")
+    assert not payments
+
+
 def test_an_effect_without_arguments_is_listed_or_runs(client):
     decided = commit(client, lambda tx: moderate(client, tx, None, lambda: "old"))
     again = partial(moderate, client, prompt=None, model=lambda: "new")
@@ -90,6 +98,8 @@ def test_a_fallback_does_not_hide_that_a_live_effect_raised(client):
     again = partial(moderate, client, prompt="new", model=lambda: 1 / 0)
     assert_refused(rerun(client, decided, again, live=["model"]), "raised ZeroDivisionError")
     assert rerun(client, decided, declined, live=["model"]).error is None
+    again = partial(moderate, client, prompt="new", model=lambda: [object()])
+    assert_refused(rerun(client, decided, again, live=["model"]), "no record can hold")
 
 
 def test_a_run_that_has_failed_calls_no_model(client):
@@ -180,6 +190,28 @@ def test_an_observed_record_must_be_the_one_that_the_run_would_get(client, in_ch
     assert_refused(again(lambda: older), "cache")
     assert_refused(again(lambda: newer), "cache")
     assert_refused(again(lambda: seen, replace=replace), "replaced value")
+
+
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["today", "0.17.0"])
+def test_a_replaced_value_that_stays_in_a_cache_does_not_pass_as_exact(client, is_recorded):
+    def decide(tx):
+        listing = tx.get("listing", "price")
+        if not cache:
+            cache.append(client.get_state("policy", "limit"))
+        tx.observe("policy", cache[0], namespace=client.namespace)
+        tx.put("listing", "is_live", listing <= cache[0].value)
+
+    cache, (acme,) = [], tenants_of(client, "acme")
+    client.put("policy", "limit", 100)
+    acme.put("listing", "price", 50)
+    with acme.begin_transaction() as tx:
+        tx._is_applications = is_recorded
+        decide(tx)
+    assert rerun(client, tx.commit_ts, decide).is_exact
+
+    cache.clear()
+    assert rerun(client, tx.commit_ts, decide, replace={("policy", "limit"): 10}).diffs
+    assert rerun(client, tx.commit_ts, decide).unrecorded == ("policy/limit",)
 
 
 def test_replacing_a_value_by_itself_changes_nothing(client):

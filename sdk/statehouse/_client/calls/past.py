@@ -31,7 +31,7 @@ from statehouse.models.diff import same
 from statehouse.models.events import ReplayEvent
 from statehouse.models.rerun import BaseRerun
 from statehouse.models.search import SearchHit
-from statehouse.models.state import StateResult, datetime_of_us
+from statehouse.models.state import Preview, StateResult, datetime_of_us
 
 _READS: Final = frozenset({"Get", "GetMany", "ListKeys", "Scan", "ReadMany"})
 _PLAIN_FIELDS: Final = frozenset(
@@ -63,12 +63,15 @@ class Past(PastReads):
         rerun.error, rerun.live = self.failure or error, tuple(self.live)
         rerun.unrecorded, rerun.approximate = tuple(self.unrecorded), tuple(self.approximate)
         # An error's traceback keeps the run alive.
-        self.fetched, self.versions, self._given = {}, {}, set()
+        self.fetched, self._given = {}, set()
+        if not self.namespace.evident:  # Otherwise the next run takes them over.
+            self.versions = {}
 
     def in_evident_namespace(self) -> "Past":
         """Return a new past of the commit, in the namespace that this run has shown it to have."""
         past = Past(self.shared, self.event)
         past.decoded, past.namespace.name = self.decoded, self.namespace.evident
+        past.versions = self.versions
         return past
 
     def now(self) -> datetime:
@@ -90,7 +93,7 @@ class Past(PastReads):
             problem = "which it did not see"
         else:
             self.shared.unused.discard(names)
-            if not reads:
+            if not reads or self._has_other_value(names, record):
                 self.note_unrecorded(label_of(names))
             return
         raise self.refuse(
@@ -102,8 +105,14 @@ class Past(PastReads):
         # The function may have changed the value that it got.
         if record.served_at == self.at and (names, record.version, record.commit_ts) in self._given:
             return True
-        replaced = decode.result_of(self.shared.replaced[names], 0)
-        return replaced.exists == record.exists and same(replaced.value, record.value)
+        return _has_value_of(record, self.shared.replaced[names])
+
+    def _has_other_value(self, names: Names, record: StateResult) -> bool:
+        """A cache may hold what an earlier backtest replaced, which has the recorded version."""
+        if names in self.shared.replaced or isinstance(record.value, Preview):
+            return False
+        stored = self.versions.get((names, record.version, record.commit_ts))
+        return stored is not None and not _has_value_of(record, stored)
 
     def check(self, name: str, request: Any) -> None:
         """Refuse a call, unless its answer is the same as it was at the time."""
@@ -221,6 +230,11 @@ class Past(PastReads):
 def current_past() -> Past | None:
     """Return the past of the run that the current code belongs to, if any."""
     return cast("Past | None", diversion.current.get())
+
+
+def _has_value_of(record: StateResult, other: state.Record) -> bool:
+    decoded = decode.result_of(other, 0)
+    return decoded.exists == record.exists and same(decoded.value, record.value)
 
 
 def _is_version(record: StateResult, read: state.Read) -> bool:

@@ -42,8 +42,9 @@ class PastEffect:
         if recorded is None or not is_same:
             raise past.refuse(
                 f"the function called {effect} in {effect.agent_id}, which has no recorded result"
-                f" for the arguments {effect.arguments!r:.100}; it did not run. If it is safe to"
-                f" repeat, pass live=[{effect.name!r}]"
+                f" for the arguments {effect.arguments!r:.100}; it did not run. If it only asks,"
+                f" as a model's call does, pass live=[{effect.name!r}]. A payment would really be"
+                " made, with a new idempotency key"
             )
         if effect.arguments is None:
             past.note_unrecorded(self._label)
@@ -67,7 +68,12 @@ class PastEffect:
 
     def completed(self, result: Any) -> Effect:
         """Return the record of the action's result, which lasts until the end of the run."""
-        return self._keep(effect_outcomes.completed_record(self._effect, result))
+        outcome = effect_outcomes.completed_record(self._effect, result)
+        if outcome.error:
+            raise self._past.refuse(
+                f"the live {self._effect} returned what no record can hold ({outcome.error})"
+            )
+        return self._keep(outcome)
 
     def failed(self, error: Exception) -> Effect:
         """The same for an error that the caller has declared as a failure."""
