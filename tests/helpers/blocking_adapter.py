@@ -14,7 +14,8 @@ from statehouse._client.aio.client import AsyncStatehouse
 from statehouse._client.aio.group import AsyncGroup
 from statehouse._client.aio.subscription import AsyncSubscription
 
-CALL_TIMEOUT_S = 120
+from tests.helpers.waiting import TIMEOUT_S
+
 WRAPPED_TYPES = (AsyncStatehouse, AsyncSubscription)
 _EXHAUSTED = object()
 
@@ -60,7 +61,7 @@ class BlockingAdapter:
         with self._lock:
             self._is_shut_down = True
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(CALL_TIMEOUT_S)
+        self._thread.join(TIMEOUT_S)
         self._loop.close()
         assert leaked == [], f"tasks outlive the client: {leaked}"
 
@@ -77,7 +78,7 @@ class BlockingAdapter:
                 awaitable.close()
                 raise RuntimeError("the test's event loop is closed, or would wait for itself")
             future = asyncio.run_coroutine_threadsafe(awaitable, self._loop)
-        return future.result(CALL_TIMEOUT_S)
+        return future.result(TIMEOUT_S)
 
 
 class _Handle:
@@ -147,5 +148,5 @@ async def _leaked_tasks():
     """Return leaked tasks, after waiting for gRPC's own tasks to finish."""
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     if tasks:
-        _, tasks = await asyncio.wait(tasks, timeout=CALL_TIMEOUT_S / 2)
+        _, tasks = await asyncio.wait(tasks, timeout=TIMEOUT_S / 2)
     return list(tasks)

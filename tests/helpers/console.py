@@ -15,7 +15,7 @@ from urllib.parse import urlencode, urlsplit
 from statehouse.testing import LocalCluster
 
 from tests.helpers import forking
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 _WITH_LIMITS = """
 from unittest.mock import patch
@@ -76,7 +76,7 @@ class Browser:
         )
         opener = urllib.request.build_opener(_NoRedirect)
         try:
-            response = opener.open(request, timeout=60)
+            response = opener.open(request, timeout=TIMEOUT_S)
         except urllib.error.HTTPError as error:
             response = error
         with response:

@@ -7,10 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.helpers import forking
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 DAEMON = (sys.executable, "-m", "statehouse_server.daemon")
-WAIT_S = 60
 
 
 @contextmanager
@@ -22,8 +21,8 @@ def running(
         process = forking.start(command, stdout=out, stderr=out)
     try:
         markers = (f"now={phase}", "listen=")
-        eventually(lambda: all(word in log.read_text() for word in markers), timeout_s=WAIT_S)
+        eventually(lambda: all(word in log.read_text() for word in markers))
         yield process, log.read_text().partition("listen=")[2].split()[0]
     finally:
         process.terminate()
-        process.wait(WAIT_S)
+        process.wait(TIMEOUT_S)

@@ -12,8 +12,8 @@ from pathlib import Path
 from statehouse_platform import files
 
 from statehouse import Statehouse
+from tests.helpers.waiting import TIMEOUT_S
 
-TIMEOUT_S = 120
 _PRELUDE = """import os, sys
 from statehouse import *
 from statehouse.errors import *

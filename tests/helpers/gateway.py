@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
 from tests.helpers import forking
+from tests.helpers.waiting import TIMEOUT_S
 
 
 class Response(NamedTuple):
@@ -31,8 +32,8 @@ class Gateway(NamedTuple):
     def connect(self) -> http.client.HTTPConnection:
         address = urlsplit(self.url).netloc
         if self.tls is not None:
-            return http.client.HTTPSConnection(address, timeout=120, context=self.tls)
-        return http.client.HTTPConnection(address, timeout=120)
+            return http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=self.tls)
+        return http.client.HTTPConnection(address, timeout=TIMEOUT_S)
 
     def path(self, name: str) -> str:
         return name if name[0] == "/" else f"/v1/{quote(self.namespace, safe='')}/{name}"
@@ -116,7 +117,7 @@ def running_gateway(url: Any, *options: str, **environment: str) -> Iterator[Gat
         try:
             yield Gateway(**json.loads(process.stdout.readline()))
             process.stdin.close()
-            assert process.wait(120) == 0
+            assert process.wait(TIMEOUT_S) == 0
             sys.stdout.write(process.stdout.read1().decode())
         finally:
             process.kill()

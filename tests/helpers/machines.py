@@ -12,7 +12,7 @@ from statehouse.testing import LocalCluster
 from statehouse import Statehouse
 from tests.helpers import forking, markdown
 from tests.helpers.platforms import IS_LINUX
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/operations"
 
@@ -144,5 +144,5 @@ class Machines:
                     return True
         return False
 
-    def client(self, timeout=60):
+    def client(self, timeout=TIMEOUT_S):
         return Statehouse(self.nodes[0].client_address, timeout=timeout)

@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-SHELL_TIMEOUT_S = 240
+from tests.helpers.waiting import TIMEOUT_S
+
 SHELL_LANGUAGES = ("bash", "sh", "shell")
 SKIP_MARKER = re.compile(r"<!--\s*not run:\s*(?P<reason>\S.*?)\s*-->")
 FILE_MARKER = re.compile(r"<!--\s*file:\s*(?P<name>[\w.-]+)\s*-->")
@@ -152,7 +153,7 @@ def _run_shell(snippet: Snippet, code: str, directory: Path, environment: Mappin
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=SHELL_TIMEOUT_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     if result.returncode != 0:

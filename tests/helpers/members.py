@@ -11,9 +11,6 @@ from statehouse.errors import MembershipError
 from statehouse import Statehouse, StatehouseError, UnavailableError
 from tests.helpers.waiting import eventually
 
-TIMEOUT_S = 120.0
-"""Longer than the client's timeout for a single call."""
-
 
 def initialize(client: Statehouse) -> None:
     """Initialize a cluster whose nodes were just started, and wait until it has a leader."""
@@ -26,7 +23,7 @@ def initialize(client: Statehouse) -> None:
         except StatehouseError as error:
             raise AssertionError(str(error)) from None
 
-    eventually(is_initialized, timeout_s=TIMEOUT_S, description="an initialized cluster")
+    eventually(is_initialized, description="an initialized cluster")
 
 
 def add(client: Statehouse, peer_address: str) -> None:
@@ -56,7 +53,7 @@ def transfer_leadership(client: Statehouse, name: str = "") -> None:
             raise AssertionError(str(error)) from None
         return not name or client.cluster.status().leader_name == name
 
-    eventually(try_transfer, timeout_s=TIMEOUT_S, description=f"{name or 'another member'} leads")
+    eventually(try_transfer, description=f"{name or 'another member'} leads")
 
 
 def _retry_until_done(change: Callable[[], object], done_message: str, description: str) -> None:
@@ -71,4 +68,4 @@ def _retry_until_done(change: Callable[[], object], done_message: str, descripti
             return True
         return False
 
-    eventually(is_done, timeout_s=TIMEOUT_S, description=description)
+    eventually(is_done, description=description)

@@ -4,7 +4,6 @@ import signal
 import tomllib
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 
 import grpc
 from statehouse._shared.ca import CertificateAuthority
@@ -14,7 +13,8 @@ from statehouse_proto.services import methods
 
 from statehouse import Statehouse, StatehouseError
 from tests.helpers import forking, members
-from tests.helpers.waiting import eventually
+from tests.helpers.background import wait_for_background_work
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 class SecureCluster:
@@ -43,7 +43,7 @@ class SecureCluster:
     def __exit__(self, *_):
         for node in self.nodes:
             node.signal(signal.SIGKILL)
-            assert node.wait_for_exit(20)
+            assert node.wait_for_exit(TIMEOUT_S)
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
@@ -56,7 +56,7 @@ class SecureCluster:
         """Kill a node, and start it with another `client_auth`."""
         starts = node.log.read_text().count("now=serving")
         node.signal(signal.SIGKILL)
-        assert node.wait_for_exit(20)
+        assert node.wait_for_exit(TIMEOUT_S)
         self._clients = clients
         self.start(node)
         eventually(lambda: node.log.read_text().count("now=serving") > starts)
@@ -89,7 +89,7 @@ class SecureCluster:
             yield node
         finally:
             node.signal(signal.SIGKILL)
-            assert node.wait_for_exit(20)
+            assert node.wait_for_exit(TIMEOUT_S)
 
     def client(self, user="admin", **options):
         """A client with the credentials of that user."""
@@ -116,7 +116,7 @@ class SecureCluster:
             start = channel.unary_stream if method.server_streaming else channel.unary_unary
             call = start(method.path, method.request.SerializeToString, method.response.FromString)
             try:
-                response = call(method.request(**fields), metadata=headers, timeout=20)
+                response = call(method.request(**fields), metadata=headers, timeout=TIMEOUT_S)
                 return list(response) if method.server_streaming else response
             except grpc.RpcError as error:
                 return error
@@ -134,14 +134,12 @@ class SecureCluster:
             admin.auth.set_user(name, roles)
             token = admin.auth.create_token(name)
             (self.directory / f"certs/{name}.toml").write_text(admin.auth.export_credentials(token))
-            self.wait_for(admin, admin.head().commit_ts)
+            self.wait_for_all_nodes(admin)
         return token
 
-    def wait_for(self, admin, commit_ts):
-        """Wait until every node has applied the commit; lagging nodes use old permissions."""
-        for node in self.nodes:
-            status = partial(admin.cluster.status, node.client_address)
-            eventually(lambda status=status: status().commit_ts >= commit_ts)
+    def wait_for_all_nodes(self, admin):
+        """Wait until every node has applied every commit; lagging nodes use old permissions."""
+        wait_for_background_work(admin, addresses=[node.client_address for node in self.nodes])
 
 
 def _is_ready(client, clients):

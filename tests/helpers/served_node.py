@@ -31,6 +31,7 @@ from statehouse_server.rpc.server import RpcServer
 from statehouse_server.rpc.wire.status_codes import DETAILS_KEY
 
 from tests.helpers.fake_consensus import FakeConsensus
+from tests.helpers.waiting import TIMEOUT_S
 
 SERVICES = {
     "v1": V1_SERVICE,
@@ -46,7 +47,7 @@ def run(scenario, *arguments):
     """Run an async scenario with a timeout."""
 
     async def run_with_timeout():
-        async with asyncio.timeout(200):
+        async with asyncio.timeout(TIMEOUT_S):
             await scenario(*arguments)
 
     asyncio.run(run_with_timeout())
@@ -80,12 +81,12 @@ class ServedNode:
         """The headers of each call. By default, the node does not forward it."""
         self._sequence = 0
 
-    async def call(self, service, name, /, timeout=20, **fields):
+    async def call(self, service, name, /, timeout=TIMEOUT_S, **fields):
         """Return the response of a unary call, or the list of messages of a streaming call."""
         method = methods(SERVICES[service])[name]
         return await self.send(service, name, method.request(**fields).SerializeToString(), timeout)
 
-    async def send(self, service, name, payload, timeout=20):
+    async def send(self, service, name, payload, timeout=TIMEOUT_S):
         """Like `call`, but with a serialized request."""
         method = methods(SERVICES[service])[name]
         options = {"timeout": timeout, "metadata": self.metadata}

@@ -4,7 +4,7 @@ import signal
 from contextlib import contextmanager
 
 from statehouse import Statehouse
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 @contextmanager
@@ -17,4 +17,4 @@ def serving(node):
             yield client
     finally:
         node.signal(signal.SIGKILL)
-        assert node.wait_for_exit(60)
+        assert node.wait_for_exit(TIMEOUT_S)

@@ -14,7 +14,6 @@ from tests.helpers.embedded import SharedDirectory
 from tests.helpers.environment import environment_with
 
 CTL = [sys.executable, "-m", "statehouse.cli"]
-TIMEOUT_S = 120
 
 _WITH_DEFAULT_SIGINT = """
 import signal

@@ -8,7 +8,6 @@ from statehouse.testing.processes import HOST, clean_environment, free_base_port
 from tests.helpers import forking
 from tests.helpers.waiting import eventually
 
-WAIT_S = 120
 # The daemon's entry point. Only the wall clock is shifted; durations are unaffected.
 # Retention would otherwise start its first pass after five seconds.
 _SHIFTED_DAEMON_SCRIPT = """
@@ -62,7 +61,7 @@ class ShiftedNode:
                 raise RuntimeError(f"the node exited:\n{text[-2000:]}")
             return message in text
 
-        eventually(is_logged, timeout_s=WAIT_S, description=f"the log line {message!r}")
+        eventually(is_logged, description=f"the log line {message!r}")
 
     def kill(self):
         if self._process is not None:

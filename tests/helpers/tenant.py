@@ -7,6 +7,8 @@ import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
+from tests.helpers.waiting import TIMEOUT_S
+
 
 class Tenant:
     """One connection. `credentials` is the contents of a credentials file."""
@@ -33,7 +35,7 @@ class Tenant:
             start = self._channel.unary_stream(*codecs)
         else:
             start = self._channel.unary_unary(*codecs).future
-        return start(method.request(**fields), metadata=self._headers, timeout=120)
+        return start(method.request(**fields), metadata=self._headers, timeout=TIMEOUT_S)
 
     def commit(self, *operations, **op_id):
         """Start a commit, by default with the next idempotency key. Returns a future."""

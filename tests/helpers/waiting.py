@@ -10,8 +10,9 @@ T = TypeVar("T")
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.002, 0.1
 
-TIMEOUT_S = 60.0
-"""Generous, because only failing tests wait this long and a busy machine can stall for seconds."""
+TIMEOUT_S = 300.0
+"""The limit of every wait in a helper. It equals pytest's limit for the whole test, which therefore
+strikes first. It ends only the waits that pytest cannot: in threads, teardowns and scripts."""
 
 
 def eventually(
@@ -40,4 +41,8 @@ def eventually(
                 f"{description} did not hold within {timeout_s:g} s; last: {last!r}"
             )
         # Back off: fast conditions are seen quickly, and slow ones are not slowed by polling.
-        time.sleep(min(max(waited_s / 10, PAUSE_MIN_S), PAUSE_MAX_S))
+        try:
+            time.sleep(min(max(waited_s / 10, PAUSE_MIN_S), PAUSE_MAX_S))
+        except BaseException as interruption:  # Such as pytest's timeout.
+            interruption.add_note(f"while waiting for {description}; last: {last!r}")
+            raise

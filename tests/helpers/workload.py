@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from statehouse import OutcomeUnknownError, ReplayEvent, Statehouse, StatehouseError
+from tests.helpers.waiting import TIMEOUT_S
 
 AGENT = "workload"
 
@@ -43,7 +44,7 @@ class Writers:
         """Stop the writers after their current write."""
         self._stop.set()
         for thread in self._threads:
-            thread.join(60)
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive(), f"{thread.name} is stuck in a write"
 
     @property

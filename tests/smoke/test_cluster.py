@@ -11,6 +11,7 @@ from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
 from tests.helpers import forking, members
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
@@ -88,7 +89,7 @@ def test_a_restored_backup_replays_the_history_and_takes_writes(nodes, agent_id,
 def test_a_replaced_member_receives_the_history(fresh_cluster, agent_id):
     nodes = fresh_cluster()
     with nodes.client(timeout=60) as client:
-        commit_ts = client.put(agent_id, "limit", 100)
+        client.put(agent_id, "limit", 100)
         nodes.kill(3)
         members.remove(client, "n3")
         nodes.join(4)
@@ -96,4 +97,4 @@ def test_a_replaced_member_receives_the_history(fresh_cluster, agent_id):
         voters = {member.name for member in client.cluster.status().members if member.voter}
         assert voters == {"n1", "n2", "n4"}
         address = nodes.node(4).client_address
-        eventually(lambda: client.cluster.status(address).commit_ts >= commit_ts)
+        wait_for_background_work(client, addresses=[address])

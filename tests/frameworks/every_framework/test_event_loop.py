@@ -51,7 +51,8 @@ async def test_a_credentials_file_is_reloaded(tmp_path, monkeypatch):
             await chat(saver).ainvoke(QUESTION, THREAD)
             renewed = admin.auth.export_credentials(admin.auth.create_token("bot"))
             (tmp_path / "certs/bot.toml").write_text(renewed)
-            cluster.wait_for(admin, admin.auth.revoke_token(old_token.split("_")[1]))
+            admin.auth.revoke_token(old_token.split("_")[1])
+            cluster.wait_for_all_nodes(admin)
             assert len((await chat(saver).ainvoke(QUESTION, THREAD))["messages"]) == 4
 
 

@@ -23,6 +23,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing.processes import free_base_port, is_listening
 
 from statehouse import Statehouse
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.waiting import eventually
 
 FIRST, LAST = map(int, os.environ.get("FORGET_SEEDS", "0-9").split("-"))
@@ -224,7 +225,7 @@ class History:
             return (self.client.head().committed_at - start).days
 
         eventually(has_advanced)
-        eventually(lambda: not rules.preview(versions=1).versions, description="retention")
+        wait_for_background_work(self.client, trimmed=True)
         rules.set()
 
     def family(self, thread):

@@ -34,6 +34,7 @@ from tests.frameworks.conversations.applications.email_assistant import (
     Email,
     serve,
 )
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.console import Browser, get, running_console, submit, text_of
 from tests.helpers.gateway import running_gateway
 from tests.helpers.shifted_node import ShiftedNode
@@ -385,7 +386,7 @@ def test_retention_never_turns_a_rejected_call_into_an_answer(tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             client.put("other", "key", 1)
-            eventually(lambda: not client.retention.preview(versions=1).versions)
+            wait_for_background_work(client, trimmed=True)
             trace = provenance.trace(client, MARKER, memory="assistant/rules")
     assert trace.answer_tools == ("send_email",)
     assert "retention" in [gap.reason for gap in trace.gaps]

@@ -572,7 +572,7 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
     (token,) = next(user["tokens"] for user in listing["users"] if user["name"] == "carl")
     monkeypatch.delenv("STATEHOUSE_URL")
     with secure.client() as admin, Statehouse(credentials="carl.toml") as carl:
-        secure.wait_for(admin, admin.head().commit_ts)
+        secure.wait_for_all_nodes(admin)
         assert carl.get("bob", "secret") == 1
         admin.auth.revoke_token(token["token_id"])
         with pytest.raises(NotAuthenticatedError):
@@ -590,7 +590,8 @@ def test_token_rotation_causes_no_downtime(secure, monkeypatch):
         assert next(events).commit_ts == first
         new_credentials = admin.auth.export_credentials(admin.auth.create_token("deputy"))
         (secure.directory / "certs/deputy.toml").write_text(new_credentials)
-        secure.wait_for(admin, admin.auth.revoke_token(old_token.split("_")[1]))
+        admin.auth.revoke_token(old_token.split("_")[1])
+        secure.wait_for_all_nodes(admin)
         second = deputy.put("deputy", "k", 2)
         assert next(events).commit_ts == second
         assert deputy.list_keys("deputy") == ["k"]
@@ -603,8 +604,8 @@ def test_revoked_token_is_rejected_on_open_streams_and_by_later_leaders(secure):
         guest.put("guest", "k", 1)
         events = guest.watch("guest")
         assert guest.get("guest", "k") == 1
-        revoked_at = admin.auth.revoke_token(token.split("_")[1])
-        secure.wait_for(admin, revoked_at)
+        admin.auth.revoke_token(token.split("_")[1])
+        secure.wait_for_all_nodes(admin)
         for _ in range(2):
             with pytest.raises(NotAuthenticatedError):
                 guest.get("guest", "k")
@@ -719,7 +720,7 @@ def test_console_shows_only_what_the_user_may_read(secure):
         visible_ts = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
         admin.put("bob", "diary", 2, run_id="monday", reason="hushed up")
         hidden_ts = admin.put("bob", "diary", 3, run_id="moonlight")
-        secure.wait_for(admin, hidden_ts)
+        secure.wait_for_all_nodes(admin)
     credentials = str(secure.directory / "certs/clerk.toml")
     url = secure.nodes[0].client_address
     with running_console(url, credentials=credentials) as address:

@@ -64,7 +64,8 @@ def test_only_nodes_may_act_on_behalf_of_a_user(secure):
     with secure.client() as admin:
         admin.auth.set_user("admin", ["admin"])
         admin.auth.set_user("bob", ["reader"])
-        secure.wait_for(admin, admin.put("scout", "k", {"n": 1}))
+        admin.put("scout", "k", {"n": 1})
+        secure.wait_for_all_nodes(admin)
     for node in secure.nodes:
         header = ("statehouse-user", "admin")
         error = secure.call(node, STATE_SERVICE, "Get", header, user="bob", **KEY)
@@ -208,7 +209,7 @@ def test_only_members_may_forward_and_the_serving_node_checks_the_users_certific
     with secure.client() as admin:
         admin.auth.set_user("admin", ["admin"])
         admin.auth.revoke_certificate("abc123")
-        secure.wait_for(admin, admin.head().commit_ts)
+        secure.wait_for_all_nodes(admin)
 
     def get(name, serial):
         headers = ("statehouse-user", "admin"), ("statehouse-user-certificate", f"{serial} 1")

@@ -73,7 +73,7 @@ def start(secure):
     expected = [count + 1 for count in counts()]
     for node in secure.nodes:
         secure.start(node)
-    eventually(lambda: counts() == expected, timeout_s=120)
+    eventually(lambda: counts() == expected)
 
 
 def restart_a_day_later(secure, tmp_path, monkeypatch):
@@ -106,8 +106,9 @@ def loan(secure, witness, tmp_path, monkeypatch):
     restart_a_day_later(secure, tmp_path, monkeypatch)
     with secure.client() as admin:
         admin.put("clock", "first", 1)
-        eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2, timeout_s=120)
-        secure.wait_for(admin, admin.put("clock", "second", 1))
+        eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2)
+        admin.put("clock", "second", 1)
+        secure.wait_for_all_nodes(admin)
     return commit_ts
 
 
@@ -170,7 +171,8 @@ def test_a_kept_commit_cannot_be_passed_off_as_trimmed(secure, witness):
         loans = admin.with_options(namespace="loans")
         loans.put("loan", "approval", "granted")
         withdrawal = loans.put("loan", "approval", "withdrawn")
-        secure.wait_for(admin, admin.put("clock", "tick", 1))
+        admin.put("clock", "tick", 1)
+        secure.wait_for_all_nodes(admin)
     assert not witness("--keep", "loans", "--new-witness")["cannot_vouch"]
     shutil.copy("witness", "without-keep")
     for nodes in (secure.nodes[-1:], secure.nodes[:-1]):
@@ -210,7 +212,7 @@ def test_what_a_rule_has_trimmed_is_noticed_after_the_rule_is_deleted(
     restart_a_day_later(secure, tmp_path, monkeypatch)
     with secure.client() as admin:
         admin.put("clock", "tick", 1)
-        eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2, timeout_s=120)
+        eventually(lambda: list(admin.integrity.verify())[-1].trimmed == 2)
         for name, fault in faults.items():
             admin.with_options(namespace=name).retention.delete()
             assert fault in witness("--witness", name)["fault"]

@@ -16,8 +16,8 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import PART_BYTES_MAX
 
 from statehouse import AsyncStatehouse, NotFoundError, Statehouse, StatehouseError
-from tests.helpers.grpc_poller import is_about_another_loop
 from tests.helpers.interruptions import before_commit
+from tests.helpers.waiting import TIMEOUT_S
 
 TTL_S = 300
 """Longer than any test, so that only a release ends a lease."""
@@ -32,12 +32,11 @@ def on_event_loop(test):
 
         async def main():
             asyncio.get_running_loop().set_exception_handler(lambda _, it: problems.append(it))
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 await test(*arguments, **fixtures)
 
         asyncio.run(main())
-        for problem in problems:
-            assert is_about_another_loop(problem["message"], problem.get("exception")), problem
+        assert not problems
 
     return run
 

@@ -11,10 +11,10 @@ from statehouse.integrations.chat import Chat
 from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
 from tests.helpers.shifted_node import ShiftedNode
-from tests.helpers.waiting import eventually
 
 SESSION = "openai-agents/refund"
 
@@ -284,7 +284,7 @@ def test_a_trimmed_thread_shows_its_current_messages(tmp_path):
         node.start()
         with Statehouse(node.url) as client, running_console(node.url) as address:
             client.put("other", "key", 1)
-            eventually(lambda: not client.retention.preview(versions=1).versions)
+            wait_for_background_work(client, trimmed=True)
             browser = Browser(address)
             assert "answer to question 11" in get(browser, "/agent?id=chat-list")
             assert "chat-list" in get(browser, "/runs")

@@ -14,6 +14,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
 from statehouse.models import Grant
 
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.console import fields_in, running_console, text_of, unwrapped
 from tests.helpers.gateway import Gateway, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
@@ -214,8 +215,7 @@ def test_console_stays_ready_without_a_leader(tmp_path):
         credentials = str(cluster.directory / "certs/admin.toml")
         address = survivor.client_address
         with cluster.client() as admin:
-            head = admin.head().commit_ts
-            eventually(lambda: admin.cluster.status(address).commit_ts == head)
+            wait_for_background_work(admin, addresses=[address])
             other.signal(signal.SIGKILL)
             eventually(lambda: not admin.cluster.status(address).leader_name)
         certs = cluster.directory / "certs"
@@ -251,7 +251,7 @@ def test_a_long_outage_leaves_the_cluster_page_and_nothing_else(tmp_path):
             cookie, revoked_cookie = log_in(console, token), log_in(console, revoked)
             assert b"payroll" in console.request("/agents", cookie=cookie).body
             admin.auth.revoke_token(revoked.split("_")[1])
-            cluster.wait_for(admin, admin.head().commit_ts)
+            cluster.wait_for_all_nodes(admin)
             other.signal(signal.SIGKILL)
             refusal = eventually(
                 lambda: (page := console.request("/agents", cookie=cookie)).status == 503 and page

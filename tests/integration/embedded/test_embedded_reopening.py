@@ -13,8 +13,8 @@ from statehouse._client.transport.local import reopening
 from statehouse.integrations.chat import AsyncChat, Chat
 
 from statehouse import AsyncStatehouse, Statehouse
-from tests.helpers.embedded import TIMEOUT_S, is_open, node_pid, run
-from tests.helpers.waiting import eventually
+from tests.helpers.embedded import is_open, node_pid, run
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 MESSAGE = {"role": "user", "content": "Hello"}
 

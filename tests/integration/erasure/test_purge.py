@@ -15,6 +15,7 @@ from statehouse.integrations.chat import Chat
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.daemon import running
 from tests.helpers.markers import contains_marker, random_letters, read_files
 from tests.helpers.moving_date import MovingDate
@@ -83,16 +84,12 @@ def test_a_marker_is_in_no_file_eight_days_after_its_trim(tmp_path, date, load):
     def finish_the_days_work():
         with load(cluster), cluster.client(timeout=60) as client:
             eventually(lambda: has_finished_pass(client))
-            head = client.head().commit_ts
-            cluster.wait(lambda _: has_everyone_applied(head))
+            running = [node.client_address for node in cluster.nodes if node.pid()]
+            wait_for_background_work(client, addresses=running)
 
     def has_finished_pass(client):
         ages_s = [each.status.retention_pass_age_s for each in cluster.reports() if each.status]
         return any(age_s is not None and age_s < 3600 for age_s in ages_s) and is_trimmed(client)
-
-    def has_everyone_applied(head):
-        running = [each for each in cluster.reports() if each.pid]
-        return all(each.status and each.status.commit_ts >= head for each in running)
 
     with LocalCluster(tmp_path / "cluster") as cluster:
         with cluster.client(timeout=60) as client:

@@ -12,8 +12,8 @@ from statehouse.testing import LocalCluster
 
 from statehouse import InvalidRequestError, Statehouse, check_events
 from tests.helpers.agents import put, remove, values_of
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.blocking_adapter import BlockingAdapter
-from tests.helpers.waiting import eventually
 
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
@@ -257,9 +257,9 @@ class TestVerification:
     @pytest.mark.network
     def test_every_node_verifies_its_history(self, client, cluster, agent_id):
         point = put(client, agent_id, "k", 1)
+        wait_for_background_work(client)
         for node in cluster.nodes:
             address = node.client_address
-            eventually(lambda at=address: client.head(address=at).commit_ts >= point)
             *_, last = client.integrity.verify(address=address)
             assert (last.ok, last.finished, last.address) == (True, True, address)
             assert last.through >= point

@@ -14,10 +14,10 @@ from statehouse_server.recovery import force_new_cluster
 
 from statehouse import Statehouse, StatehouseError
 from tests.helpers import forking
-from tests.helpers.daemon import DAEMON, WAIT_S, running
+from tests.helpers.daemon import DAEMON, running
 from tests.helpers.embedded import contents, node_pid
 from tests.helpers.prerequisites import skip_if
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 EXIT_FAULT = 70
 SAVED = "It has saved all its data in new files, and nothing is lost"
@@ -60,14 +60,14 @@ def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_c
     leader = cluster.node(cluster.leader())
     writer = threading.Thread(target=write, daemon=True)
     writer.start()
-    eventually(lambda: len(acknowledged) > 50, timeout_s=WAIT_S)
+    eventually(lambda: len(acknowledged) > 50)
     for node in cluster.nodes:
         delete(node.data)
     check_due_at = time.monotonic() + SEGMENT_CHECK_INTERVAL_S
     for node in cluster.nodes:
-        assert node.wait_for_exit(WAIT_S)
+        assert node.wait_for_exit(TIMEOUT_S)
         assert SAVED in node.log.read_text()
-    writer.join(WAIT_S)
+    writer.join(TIMEOUT_S)
     assert began_at[len(acknowledged) - 1] < check_due_at, "a commit passed a check that was due"
 
     def end_of_state(node) -> tuple[int, int]:
@@ -85,8 +85,10 @@ def test_cluster_keeps_every_acknowledged_commit_if_all_logs_are_deleted(fresh_c
     followers = [node for node in cluster.nodes if node.number != leader.number]
     for node in followers:
         cluster.spawn(node.number)
-    eventually(lambda: all(node.report().serving for node in followers), timeout_s=WAIT_S)
-    with Statehouse(",".join(node.client_address for node in followers), timeout=WAIT_S) as client:
+    eventually(lambda: all(node.report().serving for node in followers))
+    with Statehouse(
+        ",".join(node.client_address for node in followers), timeout=TIMEOUT_S
+    ) as client:
         assert set(acknowledged) <= set(client.list_keys("bot"))
 
 
@@ -98,7 +100,7 @@ def test_others_go_on_and_the_member_returns_after_its_logs_were_deleted(fresh_c
         client.put("bot", "before", 1)
         delete(leader.data)
         client.put("bot", "after", 1)
-        assert leader.wait_for_exit(WAIT_S)
+        assert leader.wait_for_exit(TIMEOUT_S)
         cluster.restart(leader.number)
         assert_keys(client, ["before", "after"])
 
@@ -117,7 +119,7 @@ def test_idle_node_saves_itself_and_starts_again(tmp_path, pattern):
     with serve(tmp_path) as (process, address), Statehouse(address) as client:
         client.put("bot", "key", 1)
         delete(tmp_path / "data", pattern)
-        assert process.wait(WAIT_S) == EXIT_FAULT
+        assert process.wait(TIMEOUT_S) == EXIT_FAULT
     output = (tmp_path / "output").read_text()
     assert SAVED in output
     assert "Traceback" not in output
@@ -147,7 +149,7 @@ def test_nothing_is_written_into_a_directory_that_took_the_nodes_place(tmp_path)
         data.rename(tmp_path / "moved")
         (tmp_path / "copy").rename(data)
         process.send_signal(signal.SIGCONT)
-        assert process.wait(WAIT_S) == EXIT_FAULT
+        assert process.wait(TIMEOUT_S) == EXIT_FAULT
     assert "moved, deleted or overwritten" in (tmp_path / "output").read_text()
     assert contents(data) == before
 
@@ -185,7 +187,7 @@ def test_embedded_program_goes_on_after_its_logs_were_deleted(tmp_path):
         client.put("bot", "after", 1)
         # The old node may still have taken that write, if it came between two of its checks.
         log = directory / "local" / "node.log"
-        eventually(lambda: log.exists() and SAVED in log.read_text(), timeout_s=WAIT_S)
+        eventually(lambda: log.exists() and SAVED in log.read_text())
         assert_keys(client, ["before", "after"])
         assert node_pid(directory) != first_node
 
@@ -224,14 +226,14 @@ def test_unwritable_directory_is_reported_with_a_cure_that_works(tmp_path, unpri
         assert fault() == ""
         for directory in (data, data / "journal", data / "state" / "db-1"):
             directory.chmod(0o500)
-            eventually(fault, timeout_s=WAIT_S)
+            eventually(fault)
             assert fault() == f"cannot write to {directory}: run `{cure}`"
             client.put("bot", "key", 1)
             subprocess.run(cure.split(), check=True)
-            eventually(lambda: not fault(), timeout_s=WAIT_S)
+            eventually(lambda: not fault())
     data.chmod(0o500)
     command = [*unprivileged, *DAEMON, "--data", str(data), "--listen", "127.0.0.1:0"]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_S)
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     data.chmod(0o700)
     assert result.returncode == 1
     assert f"permission denied for {data}: run `{cure}`" in result.stderr

@@ -25,6 +25,7 @@ from statehouse.testing.processes import Process, free_base_port
 
 from statehouse import Statehouse
 from tests.helpers import markdown, members
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.waiting import eventually
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "local_cluster.py"
@@ -348,12 +349,7 @@ def test_temporary_cluster_survives_a_kill_and_cleans_up():
     with LocalCluster() as cluster, cluster.client() as client:
         directory, pids = cluster.directory, [node.pid() for node in cluster.nodes]
         client.transact(lambda tx: tx.write("a", "k", 1))
-        eventually(
-            lambda: all(
-                report.status and report.status.commit_ts == 1 for report in cluster.reports()
-            ),
-            description="the write applied by all",
-        )
+        wait_for_background_work(client)
         cluster.kill(1)
         # A stopped process must not block the cleanup.
         os.kill(pids[1], signal.SIGSTOP)

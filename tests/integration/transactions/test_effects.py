@@ -378,7 +378,7 @@ def test_trimmed_outcome_is_not_repeated(tmp_path):
                 *replaced, _ = client.history("revert", "effects/r/charge")
                 return all(version.trimmed for version in replaced)
 
-            eventually(is_trimmed, timeout_s=60)
+            eventually(is_trimmed)
             assert client.effect("kept", "r", "charge", bank.charge) == "receipt"
             for agent_id in changes:
                 with pytest.raises(EffectUnknownError, match="erased or trimmed") as unknown:

@@ -132,11 +132,12 @@ def test_key_stays_used_after_rollback_erasure_and_removal(client):
 def test_erased_value_cannot_be_guessed_and_an_erased_sum_is_not_invented(client):
     commit_ts = client.put("a", "pin", 1234, idempotency_key="put")
     client.increment("a", "count", idempotency_key="add")
+    added_ts = client.get_state("a", "count").commit_ts
     client.erase("a", everything=True)
     assert {client.put("a", "pin", pin, idempotency_key="put") for pin in (1, 1234)} == {commit_ts}
     with pytest.raises(AlreadyCommittedError, match="erased") as caught:
         client.increment("a", "count", idempotency_key="add")
-    assert caught.value.commit_ts == commit_ts + 1
+    assert caught.value.commit_ts == added_ts
     assert (client.list_agents(), client.list_keys("a")) == (["a"], [])
 
 
@@ -185,7 +186,7 @@ def test_keys_after_a_restore_and_after_trimming(tmp_path):
                 client.put("clock", "tick", 1)
                 return not any(version.value == 11 for version in client.history("a", "count"))
 
-            eventually(is_trimmed, timeout_s=60)
+            eventually(is_trimmed)
             assert client.put("a", "count", 10, idempotency_key="put") == commit_ts
             with pytest.raises(AlreadyCommittedError, match="results"):
                 client.increment("a", "count", idempotency_key="kept")

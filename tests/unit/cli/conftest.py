@@ -1,4 +1,4 @@
-"""Runs `statehousectl` in-process against one real node, with a new namespace for each test."""
+"""Runs `statehousectl` in-process against a real node, with a new namespace for each test."""
 
 import io
 import sys
@@ -9,6 +9,9 @@ import click
 import pytest
 from statehouse.cli.main import run
 from statehouse.testing import Server
+
+_EARLIER_COMMITS = 10
+"""On a test's own node, so that no commit_ts equals a version by chance."""
 
 
 @dataclass(frozen=True)
@@ -27,9 +30,21 @@ class Result:
 
 
 @pytest.fixture(scope="session")
-def server():
+def shared_server():
     with Server() as server:
         yield server
+
+
+@pytest.fixture
+def server(request):
+    """The shared node, unless the test reads the commit number or asks for `own_node`."""
+    if not {"ts", "own_node"} & set(request.fixturenames):
+        return request.getfixturevalue("shared_server")
+    node = request.getfixturevalue("own_node")
+    with node.client(namespace="earlier") as client:
+        for number in range(_EARLIER_COMMITS):
+            client.put("agent", "key", number)
+    return node
 
 
 @pytest.fixture
@@ -44,7 +59,7 @@ def client(server, monkeypatch):
 
 @pytest.fixture
 def ts(client):
-    """`ts(n)` is the commit_ts of this test's n-th commit; the sequence is shared by all tests."""
+    """`ts(n)` is the commit_ts of this test's n-th commit."""
     start = client.head().commit_ts
     return lambda number: start + number
 
@@ -62,8 +77,10 @@ def capture(capsys, monkeypatch):
 
 
 @pytest.fixture
-def ctl(ts, capture):
+def ctl(client, capture, request):
     """`ctl("get", "a", "k")` runs `statehousectl get a k`."""
+    if "ts" in request.fixturenames:
+        request.getfixturevalue("ts")  # It must begin to count before the first command.
 
     def ctl(*arguments, stdin=""):
         data = stdin if isinstance(stdin, bytes) else stdin.encode()

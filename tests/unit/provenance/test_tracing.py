@@ -27,9 +27,9 @@ from statehouse import (
     Statehouse,
     conversations,
 )
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.traces import confirmed_trace
-from tests.helpers.waiting import eventually
 
 WRONG = "1000 dollars"
 
@@ -542,7 +542,7 @@ def test_trimmed_history_is_a_gap_even_after_the_rule_is_gone(tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             client.put("other", "key", 1)
-            eventually(lambda: not client.retention.preview(versions=1).versions)
+            wait_for_background_work(client, trimmed=True)
             client.retention.delete()
             for thread in (next(iter(truth.told)), truth.origin.thread_id):
                 result = trace(client, demo.WRONG_TEXT, thread=thread)

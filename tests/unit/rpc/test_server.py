@@ -50,7 +50,7 @@ def test_call_dropped_from_a_full_pending_queue_is_reported_as_overload(tmp_path
                 check = channel.unary_unary("/grpc.health.v1.Health/Check")
                 calls = [check.future(b"") for _ in range(4)]
                 eventually(lambda: any(call.done() for call in calls))
-                eventually(lambda: is_overloaded(node.address), timeout_s=20)
+                eventually(lambda: is_overloaded(node.address))
 
     run(scenario)
 

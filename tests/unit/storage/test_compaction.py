@@ -167,4 +167,4 @@ def test_files_whose_last_user_was_a_get_are_deleted_without_a_write(database):
         finally:
             stop.set()
             reader.join()
-        eventually(is_purged, timeout_s=20)
+        eventually(is_purged)

@@ -26,10 +26,10 @@ from statehouse_server.node import clock_jumps, retention
 from statehouse import Statehouse, ThreadDeletedError
 from tests.frameworks.support.conversation_data import CHANNELS
 from tests.helpers import markdown
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.selection import extended
 from tests.helpers.served_node import serving
-from tests.helpers.waiting import eventually
 
 DURABILITIES = ["sync", "async", "exit"]
 # For the tests with many cases, which the core tests run with LangGraph's default only.
@@ -373,7 +373,7 @@ async def test_retention_does_not_blur_a_deletion_and_an_erasure(tmp_path, monke
             client.retention.set(versions=1)
             ahead_us += 2 * 24 * 60 * 60 * 10**6
             client.put("clock", "tick", 1)
-            eventually(lambda: not client.retention.preview(versions=1).versions)
+            wait_for_background_work(client, trimmed=True)
             bot.remove(how)
             put = partial(bot.store.put, ("notes", "t"), value={"text": SECRET})
             with suppress(ThreadDeletedError):

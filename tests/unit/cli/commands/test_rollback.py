@@ -6,6 +6,7 @@ import pytest
 from statehouse.models import Ownership
 
 
+@pytest.mark.usefixtures("own_node")
 def test_a_dry_run_shows_what_the_rollback_then_does(ctl, client):
     client.put("a", "changed", {"mood": "calm"})
     good = client.put("a", "deleted", 1)
@@ -45,6 +46,7 @@ def test_a_dry_run_fails_where_the_rollback_would(ctl, client):
 
 
 @pytest.mark.parametrize(("count", "name_length"), [(750, 1), (500, 1000)])
+@pytest.mark.usefixtures("own_node")
 def test_too_many_changes_are_counted_and_fit_by_prefix(ctl, client, count, name_length):
     agent = "a" * name_length
 
@@ -68,6 +70,7 @@ def test_too_many_changes_are_counted_and_fit_by_prefix(ctl, client, count, name
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("own_node")
 def test_too_many_bytes_are_reported_by_the_dry_run_too(ctl, client):
     for key in "ab":
         good = client.put("a", key, bytes(34 * 1024 * 1024))

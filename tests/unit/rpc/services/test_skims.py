@@ -7,18 +7,15 @@ from statehouse._client.session.session import Session
 from statehouse._toolkit.reading import ALL_VALUES, NO_VALUES, Skim, read_skimmed
 from statehouse.errors import HistoryRewrittenError, TrimmedError
 from statehouse_server.core.keys import Table
-from statehouse_server.rpc.services import exchange, one_message, skims
+from statehouse_server.rpc.services import exchange, skims
 from statehouse_server.storage import page_pool, pages
 
 from statehouse import AsyncStatehouse, Get, Scan
 from tests.helpers.served_node import CallError, run, serving
 from tests.unit.rpc.services.selection_support import AGENTS, KEYS, RandomStore, erase, on_a_node
 
-
-@pytest.fixture(autouse=True)
-def no_time_limit(monkeypatch):
-    """A reply that ends early may send more, so only its size must end it, not a slow machine."""
-    monkeypatch.setattr(skims, "_REPLY_S", 60)
+# A reply that ends early may send more, so only its size must end it, not a slow machine.
+pytestmark = pytest.mark.usefixtures("counted_clock")
 
 
 def with_a_client(scenario):
@@ -164,7 +161,6 @@ def test_a_long_result_takes_several_replies_and_reads_each_page_once(tmp_path, 
             assert set(replies) == {1}
             assert served.files.store.page_pool.counts.misses == 4
 
-    monkeypatch.setattr(one_message, "_SHORT_S", 60)
     run(scenario)
 
 

@@ -23,10 +23,10 @@ from statehouse import (
     Statehouse,
     conversations,
 )
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.outlines import check_outline
 from tests.helpers.shifted_node import ShiftedNode
-from tests.helpers.waiting import eventually
 
 CHECKPOINT_PREFIX = "langgraph/checkpoint//"
 CHAT_AGENTS = ["chat-list", "chat-delta", "chat-transcript"]
@@ -225,7 +225,7 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             client.put("other", "key", 1)
-            eventually(lambda: not client.retention.preview(versions=1).versions)
+            wait_for_background_work(client, trimmed=True)
             assert (
                 conversations.read(client, "chat-list").steps[0].messages[0].text.reason
                 == "trimmed"
