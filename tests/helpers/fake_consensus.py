@@ -7,6 +7,7 @@ delay its responses, or drop them after applying, as a crashing leader would.
 from __future__ import annotations
 
 import dataclasses
+import socket
 
 from statehouse_cluster.interfaces import (
     AddProgress,
@@ -22,6 +23,19 @@ from statehouse_cluster.interfaces import (
     Role,
     Status,
 )
+
+
+def _reserve_address():
+    """Return an address that refuses connections, and that no other program can take."""
+    with socket.socket() as reservation:
+        reservation.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{reservation.getsockname()[1]}"
+        reservation.detach()  # It stays bound until this process exits.
+    return address
+
+
+OTHER_ADDRESS = _reserve_address()
+"""The client address of n2, which does not exist. Clients are redirected to it."""
 
 
 class FakeConsensus:
@@ -50,7 +64,7 @@ class FakeConsensus:
         self.proposed = 0
         self.barriers = 0
         self.me = Member(settings.name, "uuid-1", "127.0.0.1:1", settings.client_address)
-        self.other = Member("n2", "uuid-2", "127.0.0.1:2", "127.0.0.1:22")
+        self.other = Member("n2", "uuid-2", "127.0.0.1:2", OTHER_ADDRESS)
         self._members = ()
         self._status = Status(
             name=settings.name,

@@ -31,6 +31,7 @@ from statehouse.models import Grant
 from statehouse_server.core import system_records
 
 from statehouse import Statehouse
+from tests.helpers.background import wait_for_background_work
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import (
@@ -232,8 +233,7 @@ class Scenario:
 
     def search_files(self):
         model, admin = self.steps.model, self.steps.admin
-        last_erasure = max(model.erased.values(), default=0)
-        eventually(lambda: admin.cluster.status().erased_through >= last_erasure)
+        wait_for_background_work(admin, purged=True)
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
         erased |= {text.swapcase() for text in erased}  # Their attachments.

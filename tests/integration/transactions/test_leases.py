@@ -140,7 +140,8 @@ def test_only_the_claim_holder_can_write_the_agent(client):
             tx.write("a", "k", 2)
         claim.client.transact(lambda tx: tx.write("a", "k", tx.get("a", "k") + 1))
         commit_ts = claim.client.put(claim.agent_id, "k", 9)
-        assert claim.client.revert(claim.agent_id, commit_ts) == commit_ts + 1
+        reverted_ts = claim.client.revert(claim.agent_id, commit_ts)
+        assert client.get_state("a", "k").commit_ts == reverted_ts > commit_ts
         claim.client.put(claim.agent_id, "k", 9)
         claim.client.rollback(claim.agent_id, commit_ts + 1)
         with pytest.raises(StaleOwnerError, match="'owner'"):

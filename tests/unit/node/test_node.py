@@ -18,6 +18,7 @@ from statehouse_server.node.async_bridge import CommitsInFlight
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.status import Phase
 
+from tests.helpers.fake_consensus import OTHER_ADDRESS
 from tests.helpers.served_node import run, serving
 from tests.helpers.suspension import until_suspended_in
 
@@ -412,6 +413,6 @@ def test_a_removed_node_names_the_members(tmp_path):
         async with serving(tmp_path) as server:
             server.consensus.set_status(role=Role.REMOVED, ready=False, leader=None)
             error = await server.expect_error("state", "ListNamespaces")
-            assert error.text.endswith("last knew: n2 at 127.0.0.1:22")
+            assert error.text.endswith(f"last knew: n2 at {OTHER_ADDRESS}")
 
     run(scenario)

@@ -15,6 +15,7 @@ from statehouse_server.rpc.channels import addresses_of
 from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.handlers import abort_call
 
+from tests.helpers.fake_consensus import OTHER_ADDRESS
 from tests.helpers.served_node import CLIENT, CallError, drain, operation, run, serving
 
 AGENT = {"namespace": "ns", "agent_id": "a"}
@@ -150,7 +151,7 @@ def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_
                 status = await follower.call("cluster", "Status")
                 assert cluster_pb2.Role.Name(status.role) == role
             for value, reason in [
-                (routing.MEMBER + "127.0.0.1:22", "REASON_NOT_READY"),
+                (routing.MEMBER + OTHER_ADDRESS, "REASON_NOT_READY"),
                 (routing.FORWARDED + "another-uuid", "REASON_NOT_READY"),
                 ("nearest", "REASON_INVALID_ARGUMENT"),
             ]:

@@ -4,6 +4,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from statehouse_proto.v2 import cluster_pb2
 
+from tests.helpers.fake_consensus import OTHER_ADDRESS
 from tests.helpers.served_node import SERVICES, run, serving
 
 Code = grpc.StatusCode
@@ -79,7 +80,7 @@ def test_removing_the_leader_transfers_leadership_first(tmp_path):
             assert error.reason == "REASON_NOT_LEADER"
             assert (error.details.leader.name, error.details.leader.address) == (
                 "n2",
-                "127.0.0.1:22",
+                OTHER_ADDRESS,
             )
 
     run(scenario)
@@ -91,7 +92,7 @@ def test_transfer_leadership(tmp_path):
             response = await node.call("cluster", "TransferLeadership")
             assert (response.leader_name, response.leader_address, response.term) == (
                 "n2",
-                "127.0.0.1:22",
+                OTHER_ADDRESS,
                 2,
             )
             error = await node.expect_error("cluster", "TransferLeadership", name="n1")

@@ -22,6 +22,7 @@ from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.storage.views import StateView
 
+from tests.helpers.fake_consensus import OTHER_ADDRESS
 from tests.helpers.fast_path import FastCall
 from tests.helpers.heap import allocated_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
@@ -232,9 +233,8 @@ def range_calls(**fields):
 
 
 @pytest.mark.parametrize("fields", [{}, {"at": {"commit_ts": 1}}, {"verified": {}}])
-def test_short_range_reads_equal_their_streams(tmp_path, monkeypatch, fields):
-    monkeypatch.setattr("statehouse_server.rpc.services.range_reads._SHORT_CPU_S", 60.0)
-
+@pytest.mark.usefixtures("counted_clock")
+def test_short_range_reads_equal_their_streams(tmp_path, fields):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             await stream.round_trip(commit(1, key="k"), commit(2, key="j"))
@@ -400,7 +400,7 @@ def test_follower_redirects_each_call(tmp_path):
             )
             for number in (2, 3):
                 assert reason(replies[number]) == "REASON_NOT_LEADER"
-                assert replies[number].error.leader.address == "127.0.0.1:22"
+                assert replies[number].error.leader.address == OTHER_ADDRESS
             assert replies[4].get.record.version == 1
 
     run(scenario)

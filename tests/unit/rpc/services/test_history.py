@@ -10,6 +10,7 @@ from statehouse_server.rpc.backpressure import streaming
 from statehouse_server.storage.mvcc import retention
 
 from statehouse import AsyncStatehouse
+from tests.helpers.fake_consensus import OTHER_ADDRESS
 from tests.helpers.served_node import CallError, cursor, fork, label, rule, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -556,7 +557,7 @@ def test_follower_redirects_unless_the_read_is_stale(tmp_path):
                     continue
                 error = await node.expect_error("history", name, **fields)
                 assert error.reason == "REASON_NOT_LEADER", name
-                assert error.details.leader.address == "127.0.0.1:22"
+                assert error.details.leader.address == OTHER_ADDRESS
                 stale = await query(node, name, **fields, consistency="CONSISTENCY_STALE")
                 assert stale.served_at == 1, name
 
