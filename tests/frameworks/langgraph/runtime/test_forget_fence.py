@@ -373,7 +373,7 @@ async def test_retention_does_not_blur_a_deletion_and_an_erasure(tmp_path, monke
             client.retention.set(versions=1)
             ahead_us += 2 * 24 * 60 * 60 * 10**6
             client.put("clock", "tick", 1)
-            wait_for_background_work(client, trimmed=True)
+            wait_for_background_work(client, addresses=[address], trimmed=True)
             bot.remove(how)
             put = partial(bot.store.put, ("notes", "t"), value={"text": SECRET})
             with suppress(ThreadDeletedError):

@@ -163,7 +163,8 @@ def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
             await node.commit(("a", "k", "0"))
             streams = [node.stream("state", "Replay", **AGENT, follow=True) for _ in range(300)]
             for watcher in streams:
-                await watcher.read()
+                while not (await watcher.read()).events:
+                    pass  # A keepalive.
             # Each waits for the next commit; commits and reads must get through in between.
             async with asyncio.timeout(60):
                 for number in range(1, 6):

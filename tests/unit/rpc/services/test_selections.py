@@ -403,6 +403,7 @@ async def test_what_the_node_cannot_test_is_returned_and_stops_the_offset(served
     assert (await select(served, prefix="a", keywords=":", limit=1)).selected.needs_index
 
 
+@pytest.mark.usefixtures("counted_clock")
 @on_a_node
 async def test_a_short_selection_takes_one_reply_and_a_long_one_a_stream(served):
     await served.commit(*(("a", f"k{n}", json.dumps("x" * 4000)) for n in range(100)))
