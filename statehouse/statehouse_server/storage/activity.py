@@ -42,7 +42,7 @@ _ALL_KEYS = PrefixScan()
 EVENTS_MAX: Final = 5_000
 NAMES_MAX: Final = 20_000
 GROUP_AGENTS_MAX: Final = 1_000
-"""The limit on agents examined per group. A larger group may appear on two pages."""
+"""The limit on agents examined per group. Of its other agents, only the newest events count."""
 
 RUN_EVENTS_MAX: Final = 1_000
 """The limit on events examined per run."""
@@ -69,7 +69,7 @@ class Names(Protocol):
         """Yields all other names, in any order, perhaps more than once."""
 
     def last_of(self, name: str) -> Generator[Pause, None, int]:
-        """Returns the last commit_ts of a name."""
+        """Returns the last commit_ts of a name; 0 if it was removed."""
 
 
 def latest_first(
@@ -83,15 +83,20 @@ def latest_first(
     """
     oldest_scanned, count, last_name = before, 0, ""
     seen: set[str] = set()
+    last_commits: dict[str, int] = {}
     yield_point = YieldPoint()
     for row in islice(events, EVENTS_MAX):
         body = codec.decode_event(row)
         oldest_scanned = body.commit_ts
         for name in sorted(set(names.of_event(body)) - seen):
-            seen.add(name)
-            was_listed = oldest_scanned == before - 1 and name <= (after_name or "")
-            # A later commit belongs to an earlier page; 0 means that the name was removed.
-            if not was_listed and 0 < (yield from names.last_of(name)) < before:
+            if oldest_scanned == before - 1 and name <= (after_name or ""):
+                continue
+            if name not in last_commits:
+                last_commits[name] = yield from names.last_of(name)
+            if last_commits[name] >= oldest_scanned:
+                seen.add(name)
+            # A name is listed only at its last commit, on which all pages agree.
+            if last_commits[name] == oldest_scanned:
                 if count >= limit and after_name is not None:
                     yield NextPage(oldest_scanned, last_name)
                     return
@@ -145,6 +150,7 @@ class AgentNames:
     def __init__(
         self,
         rows: Rows,
+        events: Events,
         lineage: Lineage,
         last: int,
         namespace: str,
@@ -153,6 +159,7 @@ class AgentNames:
         readable: GrantedAgents,
     ) -> None:
         self._rows = rows
+        self._events = events
         self._lineage = lineage
         self._last = last
         self._namespace = namespace
@@ -162,6 +169,8 @@ class AgentNames:
         self._readable_ids = {name for name, is_whole in readable if is_whole}
         self._readable_prefixes = tuple(name for name, is_whole in readable if not is_whole)
         self._readable_ranges = [self._key_range(*agents) for agents in readable]
+        self._newest_events: Iterator[bytes] | None = None
+        self._newest_commits: dict[str, int] = {}
 
     def of_event(self, body: EventBody) -> Iterator[str]:
         for row in body.operations:
@@ -184,6 +193,8 @@ class AgentNames:
                 group = name
                 if name in seen or group_size == GROUP_AGENTS_MAX:
                     agents = self._walk(self._prefix, self._scope + escaped(name) + b"\xff")
+                if group_size == GROUP_AGENTS_MAX and (latest := (yield from self.last_of(name))):
+                    yield ActiveName(name, latest)
             commit_ts = 0 if name in seen else self._last_event(agent)
             if commit_ts:
                 yield ActiveName(name, commit_ts)
@@ -193,12 +204,28 @@ class AgentNames:
     def last_of(self, name: str) -> Generator[Pause, None, int]:
         if not self.is_group(name):
             return self._last_event(agent_key(self._namespace, name))
-        latest = 0
+        latest = index = 0
         for index, agent in enumerate(self._agents(name), 1):
             latest = max(latest, self._last_event(agent))
             if index % _AGENTS_PER_YIELD == 0:
                 yield None
+        if latest and index == GROUP_AGENTS_MAX:
+            return max(latest, (yield from self._newest_commit_of(name)))
         return latest
+
+    def _newest_commit_of(self, name: str) -> Generator[Pause, None, int]:
+        """Returns a name's last commit_ts among the newest events, or 0. Each is read once."""
+        if self._newest_events is None:
+            events = self._events.scan_all(1, self._last, newest_first=True)
+            self._newest_events = islice(events, EVENTS_MAX)
+        yield_point = YieldPoint()
+        while name not in self._newest_commits and (row := next(self._newest_events, None)):
+            body = codec.decode_event(row)
+            for other in self.of_event(body):
+                self._newest_commits.setdefault(other, body.commit_ts)
+            if yield_point.due(len(row)):
+                yield None
+        return self._newest_commits.get(name, 0)
 
     def is_group(self, name: str) -> bool:
         """Whether this is a name prefix shared by agents, not an agent."""
@@ -324,7 +351,7 @@ class Activity:
         elif after_name:
             after_name = ""  # This node does not have that commit yet.
         scope = namespace, prefix, delimiter, readable
-        names = AgentNames(self._rows, self._lineage, self._last, *scope)
+        names = AgentNames(self._rows, self._events, self._lineage, self._last, *scope)
         events = self._events.scan_all(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit, after_name):
             if not isinstance(active, ActiveName):

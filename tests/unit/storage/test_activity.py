@@ -93,6 +93,27 @@ def test_a_page_may_end_inside_a_commit(store, writer, monkeypatch, events_max, 
     assert names == "cm" + "abde" + "xyz"
 
 
+@pytest.mark.parametrize("events_max", [1, 2, 3, 5000])
+@pytest.mark.parametrize("limit", [1, 2, 9])
+def test_a_large_group_is_on_one_page(store, writer, monkeypatch, events_max, limit):
+    monkeypatch.setattr(activity, "EVENTS_MAX", events_max)
+    monkeypatch.setattr(activity, "GROUP_AGENTS_MAX", 2)
+    for names in ("g/1 g/2 h/1 h/2", "a", "h/3", "b g/3", "c", "d g/4 z", "e"):
+        commit(store, writer, *[write("k", agent=name) for name in names.split()])
+    names, position = [], NextPage(8)
+    while position:
+        with store.view() as view:
+            page = view.activity.agents(
+                "default", "", "/", position.before, limit, after_name=position.after_name
+            )
+            rows = [row for row in page if row]
+        position = rows.pop() if rows and isinstance(rows[-1], NextPage) else None
+        names += [row.agent_id for row in rows]
+    expected = ["e", "d", "g/", "z", "c", "b", "h/", "a"]
+    assert sorted(names) == sorted(expected)
+    assert names == expected or events_max < 5
+
+
 @pytest.mark.parametrize("events_max", [1, 5000])
 def test_a_user_sees_what_a_store_with_only_their_agents_would_show(
     store, writer, monkeypatch, events_max
