@@ -124,6 +124,17 @@ def test_back_from_a_new_fork_leads_to_its_code(open_console, client, agent_id):
     expect(page.locator("pre.code")).to_have_text(code)
 
 
+@pytest.mark.slow
+def test_code_and_the_log_keep_their_spaces(open_console, client, agent_id):
+    chat = Chat(agent_id, client)
+    chat.append({"role": "assistant", "content": "Type `a   b`."})
+    client.put(agent_id, "note", "a   b")
+    page = open_console(f"/agent?id={chat.agent_id}")
+    assert page.locator(".markdown code").first.inner_text() == "a   b"
+    page.goto(f"/agent?id={agent_id}")
+    assert page.locator(".log .keys").inner_text() == 'note "a   b"'
+
+
 def test_failures_and_pending_approvals_stand_out(open_console):
     page = open_console("/inbox")
     expect(page.locator(".stop .thread-id")).to_have_text(["erin", "dave"])

@@ -102,6 +102,7 @@ def test_an_unfolded_snippet_stays_with_its_thread(open_console, bot):
 
 
 def test_selected_text_stays_and_the_page_says_that_it_is_paused(open_console, bot):
+    write_thread(bot.with_options(namespace="other"), "a")  # A single namespace has no menu.
     write_thread(bot, "first")
     page = open_live(open_console, bot, "/agents")
     page.locator("td.summary").select_text()

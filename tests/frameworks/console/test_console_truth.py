@@ -117,7 +117,9 @@ def test_a_cached_reply_is_marked_and_costs_nothing(client, page, is_recorded):
     for name in ("first", "t"):
         graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": name}})
     assert [run.input_tokens for run in conversations.find_runs(client)] == [0, 1200]
-    assert "0 (1 cached) $0.00 " in text_of(page("/runs", id="t"))
+    runs = text_of(page("/runs", id="t"))
+    assert "0 (1 cached) $0.00 " in runs
+    assert (UNRECORDED in runs) is not is_recorded
     assert "1 reply from a cache" in text_of(page("/agent", id="t"))
 
 
@@ -190,6 +192,15 @@ def test_a_thread_stays_in_the_inbox_until_an_update_moves_it_on(client, page):
     assert ids_in(page("/inbox")) == []
     graph_of(client, draft=draft).invoke({"messages": ["Thanks"]}, THREAD)
     assert "status" not in client.get_attributes("t")
+
+
+def test_a_duration_leaves_out_the_pause_after_an_update(client):
+    graph = graph_of(client, draft=draft, approve=approve)
+    graph.invoke({"messages": ["Hi"]}, THREAD)
+    graph.update_state(THREAD, {"messages": [("ai", "A better draft")]})
+    graph.invoke(None, THREAD)
+    *_, update, asked = conversations.read(client, "t").steps
+    assert update.ended_at < asked.started_at
 
 
 def test_a_card_does_not_promise_an_answer_that_the_retry_asks_for_again(client, page):

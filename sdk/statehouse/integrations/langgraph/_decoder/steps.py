@@ -395,7 +395,8 @@ class StepBuilder:
             return []
         steps: list[Step] = []
         attempted: set[str] = set()
-        started_at = parent.created_at
+        # An update runs nothing. The call that follows it may come much later.
+        started_at = None if parent.source == "update" else parent.created_at
         starts_run = self._starts_run or parent.source == "input"
         was_stopped = any(_status(task) != "completed" for task in transition.tasks)
         if child and not was_stopped and parent.source != "fork" and _was_resumed(parent, child):
