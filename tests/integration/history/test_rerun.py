@@ -9,9 +9,7 @@ from functools import partial
 
 import pytest
 from statehouse._toolkit.batching import ConcurrentCalls
-from statehouse.errors import RerunError
 from statehouse.models import ABSENT, Attached, Grant
-from statehouse.testing import Server
 
 from statehouse import (
     AsyncStatehouse,
@@ -23,9 +21,9 @@ from statehouse import (
     Statehouse,
 )
 from tests.compat import frozen
+from tests.fixtures import clients, nodes
 from tests.helpers.secure_cluster import SecureCluster
-
-WORDS = ("roof", "flood", "car", "glass", "fire", "theft", "hail", "pipe")
+from tests.integration.history.reruns import WORDS, assert_refused, changes, commit, rerun
 
 
 def count_words(text):
@@ -37,37 +35,8 @@ def count_words(text):
 EMBEDDER = Embedder(lambda texts: list(map(count_words, texts)), model="bag", dims=8)
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
-
-
-def commit(client, fn, **metadata):
-    with client.begin_transaction(**metadata) as tx:
-        fn(tx)
-    return tx.commit_ts
-
-
-def rerun(client, commit_ts, fn, **options):
-    (run,) = client.rerun([commit_ts], lambda tx, _: fn(tx), **options)
-    return run
-
-
-def changes(run):
-    return {(diff.agent_id, change.key) for diff in run.diffs for change in diff.keys}
-
-
-def assert_refused(run, reason):
-    for outcome in ("result", "diffs"):
-        with pytest.raises(RerunError, match=reason):
-            getattr(run, outcome)
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def rows(records):

@@ -12,25 +12,18 @@ from functools import partial
 import pytest
 from statehouse.errors import EffectFailedError, EffectUnknownError
 from statehouse.integrations.chat import AsyncChat, Chat
-from statehouse.models import ABSENT, Attached
-from statehouse.testing import Server
+from statehouse.models import ABSENT, Attached, Grant
 
 from statehouse import AsyncStatehouse, conversations
-from tests.integration.history.test_rerun import WORDS, assert_refused, changes, commit, rerun
+from tests.fixtures import clients, nodes
+from tests.helpers.secure_cluster import SecureCluster
+from tests.integration.history.reruns import WORDS, assert_refused, changes, commit, rerun
 
 WAIT_S = 60
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
-
-
-@pytest.fixture
-def client(server, agent_id):
-    with server.client(namespace=agent_id) as connected:
-        yield connected
+server = nodes.server
+client = clients.of_server_in_new_namespace
 
 
 def tenants_of(client, *names):
@@ -289,14 +282,40 @@ def test_one_call_reruns_each_tenant_on_its_own_data(client, is_recorded):
         assert [(len(run.diffs), run.is_exact) for run in runs] == [(1, True), (0, True)]
 
 
-def test_a_decision_that_read_only_the_shared_policy_writes_to_its_tenant(client):
+def test_a_decision_that_read_only_the_shared_policy_does_not_show_its_tenant(client):
     def decide(tx):
         if tx.get("policy", "is_open", namespace=client.namespace):
             tx.put("listing", "verdict", "live")
 
     (acme,) = tenants_of(client, "acme")
-    run = rerun(client, commit(acme, decide), decide, replace={("policy", "is_open"): True})
-    assert [diff.namespace for diff in run.diffs] == [acme.namespace]
+    decided, opened = commit(acme, decide), {(client.namespace, "policy", "is_open"): True}
+    for caller in (client, acme):
+        assert rerun(caller, decided, decide).is_exact
+        run = rerun(caller, decided, decide, replace=opened)
+        assert [diff.namespace for diff in run.diffs] == [caller.namespace]
+        assert "does not show its own namespace" in run.approximate[0]
+
+
+def test_a_shared_key_does_not_tell_one_tenant_the_name_of_another(tmp_path):
+    def decide(tx):
+        tx.get("policy", "limit", namespace="shared")
+        tx.increment("totals", "decisions", namespace="shared")
+        tx.put("listing", "verdict", "live")
+
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as service:
+        cluster.create_user("birch", Grant.on("shared/*", "read"))
+        service.with_options(namespace="shared").put("policy", "limit", 1)
+        acme = service.with_options(namespace="acme")
+        commits = [
+            commit(acme, decide),
+            commit(acme, lambda tx: tx.get("policy", "limit", namespace="shared")),
+        ]
+        with cluster.client("birch") as birch:
+            shared = birch.with_options(namespace="shared")
+            events = [*shared.impact("policy", "limit").readers, *shared.replay(with_reads=True)]
+        assert set(commits) <= {event.commit_ts for event in events}
+        assert "acme" not in repr([(event.to_dict(), event.metadata) for event in events])
+        assert rerun(service, commits[0], lambda tx: (decide(tx), tx.namespace)).result[1] == "acme"
 
 
 def test_the_effect_of_another_tenant_is_not_replayed(client):

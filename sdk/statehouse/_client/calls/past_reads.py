@@ -120,7 +120,11 @@ class PastReads:
             raise self.refuse("the backtest has ended")
 
     def check_namespace(self, names: Names) -> None:
-        """Fail a run that uses an agent which the commit had in another namespace."""
+        """Mark or fail a run that may be using another tenant's agent."""
+        if self.namespace.is_stand_in(*names[:2]):
+            self.note_approximate(
+                f"{names[1]} in {names[0]}, because the commit does not show its own namespace"
+            )
         if other := self.namespace.contradiction(*names[:2]):
             raise self.refuse(
                 f"an earlier release did not record its namespace, and it used {names[1]} in"

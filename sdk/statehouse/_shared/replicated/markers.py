@@ -29,7 +29,7 @@ RESTORED_AT: Final = PREFIX + "restored_at"
 """On a rollback or a revert that deletes a key again: the point that it restored. A merge looks
 there to tell an expiry from a deletion."""
 NAMESPACE: Final = PREFIX + "namespace"
-"""The namespace of a transaction that named another one too."""
+"""On a transaction that named another namespace: which of the commit's namespaces is its own."""
 NOW: Final = PREFIX + "now"
 """The time that `now` gave a transaction or a chat's step."""
 

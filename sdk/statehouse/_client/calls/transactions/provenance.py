@@ -8,6 +8,7 @@ from typing import Final
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import limits
+from statehouse._client.calls.transactions import own_namespace
 from statehouse._client.wire import commits
 from statehouse._shared.replicated import markers
 from statehouse.models.events import TRUNCATED
@@ -21,6 +22,7 @@ class Provenance:
 
     def __init__(self) -> None:
         self.is_truncated = False
+        self.names_another_namespace = False
         self._fields: dict[tuple[bytes, int | None], bytes] = {}
         self._size_bytes = 0
         self._points: dict[str, set[int]] = {}
@@ -54,9 +56,12 @@ class Provenance:
         self._fields[address, version] = field
         self._size_bytes = size_bytes
 
-    def fields(self, metadata: bytes | None) -> list[bytes]:
-        """Return the fields of the request that commits with this encoded metadata."""
+    def fields(self, namespace: str, others: list[bytes], metadata: bytes | None) -> list[bytes]:
+        """Return the fields to add to a request that has these `others`, and this metadata."""
         fields = list(self._fields.values())
+        if self.names_another_namespace:
+            request = b"".join([*others, *fields])
+            self.entries[markers.NAMESPACE] = own_namespace.note(namespace, request)
         if self._points or self.entries:
             entries = {name: " ".join(map(str, sorted(at))) for name, at in self._points.items()}
             points = state.Metadata(extra=entries | self.entries).SerializeToString()

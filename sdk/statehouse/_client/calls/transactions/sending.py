@@ -121,8 +121,9 @@ async def learn_outcome(session: Session, tx: BaseTransaction) -> int:
 async def _send(session: Session, tx: BaseTransaction) -> state.CommitResponse:
     pending = tx._pending
     if pending is None:
-        provenance = [] if tx._provenance is None else tx._provenance.fields(tx._metadata)
-        pending = tx._pending = pending_commit(session, _fields(tx), provenance)
+        fields, inputs = _fields(tx), tx._provenance
+        provenance = [] if inputs is None else inputs.fields(tx.namespace, fields, tx._metadata)
+        pending = tx._pending = pending_commit(session, fields, provenance)
         if tx._retry_key is not None:
             pending.fixed_op = retry_keys.op_of(tx._retry_key, tx.namespace)
     try:

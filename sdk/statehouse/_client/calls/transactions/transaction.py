@@ -795,7 +795,7 @@ class BaseTransaction(outside_reads.Block):
     def _named(self, namespace: str) -> str:
         """Return a namespace that a call names. If it is another, a rerun must be told its own."""
         if namespace != self.namespace and self._is_applications:
-            self._inputs().entries[markers.NAMESPACE] = self.namespace
+            self._inputs().names_another_namespace = True
         return namespace
 
     def _request(self, kind: type[Any], namespace: str | None, **fields: Any) -> Any:
