@@ -5,7 +5,6 @@ import json
 import re
 from datetime import datetime, timedelta
 from urllib.parse import urlencode
-from uuid import uuid4
 
 import pytest
 from langchain_core.caches import InMemoryCache
@@ -15,32 +14,18 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.testing import Server
 
-from statehouse import Statehouse, conversations
+from statehouse import conversations
+from tests.fixtures import clients, consoles
 from tests.frameworks.console.console_thread_support import code_in, ids_in
-from tests.helpers.console import Browser, get, running_console, submit, text_of
+from tests.helpers.console import get, submit, text_of
 
 THREAD = {"configurable": {"thread_id": "t"}}
 UNRECORDED = "only model calls that left a message are counted"
 
 
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
-
-
-@pytest.fixture
-def client(node):
-    with Statehouse(node.url, f"test-{uuid4()}") as client:
-        yield client
+browser = consoles.browser
+client = clients.in_new_namespace
 
 
 @pytest.fixture
@@ -84,7 +69,9 @@ def approve(_):
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
-def test_a_total_is_whole_or_says_that_it_may_not_be(node, client, page, capsys, is_recorded):
+def test_a_total_is_whole_or_says_that_it_may_not_be(
+    statehouse_server, client, page, capsys, is_recorded
+):
     model = model_of(*[5000] * 8, 1200)
 
     def route(_):
@@ -99,7 +86,17 @@ def test_a_total_is_whole_or_says_that_it_may_not_be(node, client, page, capsys,
     for text in (text_of(page("/runs")), text_of(page("/agent", id="t"))):
         assert ("41,200" if is_recorded else "1,200") in text
         assert text.count(UNRECORDED) == (not is_recorded)
-    run(["--url", node.url, "--namespace", client.namespace, "threads", "--export", "--runs"])
+    run(
+        [
+            "--url",
+            statehouse_server.url,
+            "--namespace",
+            client.namespace,
+            "threads",
+            "--export",
+            "--runs",
+        ]
+    )
     output = capsys.readouterr()
     assert json.loads(output.out)["counts_only_messages"] is not is_recorded
     assert output.err.count(UNRECORDED) == (not is_recorded)

@@ -8,9 +8,9 @@ import pytest
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.forgetting._customer.request import RUN_ID_PREFIX
 from statehouse.integrations.chat import Chat
-from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations
+from tests.fixtures import nodes
 from tests.helpers.background import wait_for_background_work
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
@@ -19,22 +19,19 @@ from tests.helpers.shifted_node import ShiftedNode
 SESSION = "openai-agents/refund"
 
 
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
+statehouse_server = nodes.server
 
 
 @pytest.fixture(scope="module")
-def client(node):
-    with Statehouse(node.url) as client:
+def client(statehouse_server):
+    with Statehouse(statehouse_server.url) as client:
         load_recording(client)
         yield client
 
 
 @pytest.fixture(scope="module")
-def browser(node, client):
-    with running_console(node.url) as address:
+def browser(statehouse_server, client):
+    with running_console(statehouse_server.url) as address:
         yield Browser(address)
 
 
@@ -243,9 +240,9 @@ def test_impact_lists_the_readers_of_one_version(browser, client):
 
 
 @pytest.mark.slow
-def test_an_erased_thread_opens_without_its_content(browser, client, node):
+def test_an_erased_thread_opens_without_its_content(browser, client, statehouse_server):
     for name in ("refund-list", SESSION):
-        with Statehouse(node.url, namespace="erased") as other:
+        with Statehouse(statehouse_server.url, namespace="erased") as other:
             load_recording(other, name)
         client.with_options(namespace="erased").erase(name, everything=True, reason="request")
         first = next(iter(client.replay(name, namespace="erased"))).commit_ts

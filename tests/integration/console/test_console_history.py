@@ -4,27 +4,18 @@ import re
 from urllib.parse import urlencode
 
 import pytest
-from statehouse.testing import Server
 
 from statehouse import Statehouse
-from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
+from tests.fixtures import consoles, nodes
+from tests.helpers.console import fields_in, get, link_in, submit, text_of
 
-
-@pytest.fixture(scope="module")
-def node():
-    with Server() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def browser(node):
-    with running_console(node.url) as address:
-        yield Browser(address)
+statehouse_server = nodes.server
+browser = consoles.browser
 
 
 @pytest.fixture
-def client(node):
-    with Statehouse(node.url) as client:
+def client(statehouse_server):
+    with Statehouse(statehouse_server.url) as client:
         yield client
 
 

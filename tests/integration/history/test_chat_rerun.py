@@ -5,13 +5,10 @@ import asyncio
 import pytest
 from statehouse.errors import RerunError
 from statehouse.integrations.chat import AsyncChat, Chat
-from statehouse.testing import Server
 
+from tests.fixtures import nodes
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as started:
-        yield started
+server = nodes.server
 
 
 @pytest.fixture

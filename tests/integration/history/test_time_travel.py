@@ -1,25 +1,19 @@
 """Historical reads, provenance, diffs and verification on real nodes, with both clients."""
 
 import random
-from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from statehouse.errors import HistoryRewrittenError, LabelNotFoundError, PointOutOfRangeError
 from statehouse.models import Head, LabelChange, replay_state, state_hash
-from statehouse.testing import LocalCluster
 
-from statehouse import InvalidRequestError, Statehouse, check_events
+from statehouse import InvalidRequestError, check_events
+from tests.fixtures import clients
 from tests.helpers.agents import put, remove, values_of
 from tests.helpers.background import wait_for_background_work
-from tests.helpers.blocking_adapter import BlockingAdapter
 
-
-@pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
-def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
-    with request.param(cluster.endpoints) as connection:
-        yield connection
+client = clients.of_cluster_in_both_kinds
 
 
 class TestAsOf:

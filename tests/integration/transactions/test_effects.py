@@ -24,15 +24,12 @@ from statehouse.errors import (
 )
 
 from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Statehouse, limits
+from tests.fixtures import clients
 from tests.helpers.interruptions import before_commit
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with closing(Statehouse(cluster.endpoints)) as connection:
-        yield connection
+client = clients.of_cluster_for_the_file
 
 
 class Bank:

@@ -26,6 +26,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._decoder.blocks import without_encoded_data
 
 from statehouse import conversations
+from tests.fixtures import consoles
 from tests.frameworks.langgraph.requests import fixtures
 from tests.frameworks.langgraph.requests.logging_provider import API_KEY, LoggingProvider
 from tests.frameworks.support import provider
@@ -39,7 +40,7 @@ from tests.frameworks.support.model_requests_support import (
     recorded_replies,
     say,
 )
-from tests.helpers.console import Browser, get, running_console, text_of
+from tests.helpers.console import get, text_of
 
 FACT = "Units from Harlow were recalled."
 ANSWER = {"type": "text", "text": "All is well."}
@@ -60,10 +61,7 @@ saver = fixtures.saver
 server = fixtures.server
 
 
-@pytest.fixture(scope="module")
-def browser(statehouse_server):
-    with running_console(statehouse_server.url) as address:
-        yield Browser(address)
+browser = consoles.browser
 
 
 @pytest.fixture

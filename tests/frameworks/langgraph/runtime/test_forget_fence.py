@@ -7,7 +7,6 @@ from contextvars import Context, copy_context
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, TypedDict
-from uuid import uuid4
 
 import pytest
 from langchain_core.language_models import BaseChatModel
@@ -24,6 +23,7 @@ from statehouse.models import Grant
 from statehouse_server.node import clock_jumps, retention
 
 from statehouse import Statehouse, ThreadDeletedError
+from tests.fixtures import clients
 from tests.frameworks.support.conversation_data import CHANNELS
 from tests.helpers import markdown
 from tests.helpers.background import wait_for_background_work
@@ -42,10 +42,7 @@ REMOVALS = {
 }
 
 
-@pytest.fixture
-def client(url):
-    with Statehouse(url, namespace=uuid4().hex) as client:
-        yield client
+client = clients.in_new_namespace
 
 
 class Bot:

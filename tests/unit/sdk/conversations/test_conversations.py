@@ -14,7 +14,6 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.outlining import OutlineMemo, read_outline
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of, split_items
-from statehouse.testing import Server
 
 from statehouse import (
     AsyncStatehouse,
@@ -23,6 +22,7 @@ from statehouse import (
     Statehouse,
     conversations,
 )
+from tests.fixtures import nodes
 from tests.helpers.background import wait_for_background_work
 from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.outlines import check_outline
@@ -39,10 +39,7 @@ SESSIONS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def server():
-    with Server() as server:
-        yield server
+server = nodes.server
 
 
 @pytest.fixture(scope="module")
