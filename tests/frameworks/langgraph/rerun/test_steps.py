@@ -3,12 +3,19 @@
 import asyncio
 import json
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
+from uuid import uuid4
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware, after_model, before_agent
+from langchain.agents.middleware import (
+    HumanInTheLoopMiddleware,
+    ModelCallLimitMiddleware,
+    ToolCallLimitMiddleware,
+    after_model,
+    before_agent,
+)
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.channels import UntrackedValue
@@ -16,6 +23,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
+from pydantic import BaseModel
 from statehouse._shared.replicated import markers
 from statehouse.errors import RerunError
 from statehouse.integrations.langgraph import (
@@ -279,10 +287,93 @@ def test_values_that_were_not_stored_must_be_given(statehouse):
     config = {"configurable": {"thread_id": "t", "flags": {"a": 1}}}
     graph.invoke({"messages": ["hi"]}, config, context=Context("u9"))
     (step,) = rerun_steps(graph, ["t"], **MODEL)
-    with pytest.raises(RerunError, match=r"\(config.flags, context.user_id, context.tier\)"):
+    with pytest.raises(RerunError, match=r"\(config.flags, context.user_id\)"):
         assert step.changes
     given = {"config": {"flags": {"a": 1}}, "context": lambda step: Context(step.config["user_id"])}
     assert rerun_steps(graph, ["t"], **MODEL, **given).counts == {"unchanged": 1}
+
+
+@dataclass
+class Options:
+    language: str = "en"
+    flags: list = field(default_factory=list)
+
+
+class OptionsModel(BaseModel):
+    language: str = "en"
+    flags: list | None = None
+
+
+@pytest.mark.parametrize("kind", [Options, OptionsModel])
+def test_a_default_does_not_stand_in_for_a_value_of_the_context(statehouse, kind):
+    graph = chain(statehouse, model=lambda _: say(1))
+    ask(graph, "plain", "hi", context=kind(language="en"))
+    ask(graph, "flagged", "hi", context=kind(flags=["beta"]))
+    unsure, exact = rerun_steps(graph, ["plain", "flagged"], **MODEL, context=kind())
+    assert (exact.thread_id, exact.verdict, unsure.verdict) == ("plain", "unchanged", "unsure")
+    assert unsure.approximate == ("context.flags has its default, but its run had another value",)
+    steps = rerun_steps(graph, ["flagged"], **MODEL, context=kind(flags=["beta"]))
+    assert steps.counts == {"unchanged": 1}
+    assert rerun_steps(graph, ["plain"], **MODEL).counts == {"refused": 1}
+
+
+def test_another_customers_context_makes_a_step_unsure(statehouse):
+    graph = chain(statehouse, model=lambda _: say(1))
+    for user in (7, 8):
+        config = {"configurable": {"thread_id": f"t{user}"}}
+        graph.invoke({"messages": ["hi"]}, config, context={"user_id": user})
+    steps = rerun_steps(graph, ["t7", "t8"], **MODEL, context={"user_id": 7})
+    assert {step.thread_id: step.verdict for step in steps} == {"t7": "unchanged", "t8": "unsure"}
+
+
+def test_a_config_may_have_the_shape_that_invoke_takes(statehouse):
+    graph = chain(statehouse, model=lambda _, config: say(config["configurable"].get("model")))
+    ask(graph, "t", "hi")
+    config = {"configurable": {"model": "large"}}
+    for given in (config, lambda _: config):
+        (step,) = rerun_steps(graph, ["t"], **MODEL, config=given)
+        assert step.after == {"text": [{"ai": "large"}]}
+
+
+def test_the_counters_of_call_limits_leave_the_model_exact(statehouse):
+    limits = [ModelCallLimitMiddleware(run_limit=5), ToolCallLimitMiddleware(run_limit=5)]
+    agent = agent_of(statehouse, middleware=limits)
+    ask(agent, "t", "refund me")
+    assert rerun_steps(agent, ["t"], **MODEL).counts == {"unchanged": 2}
+    steps = rerun_steps(agent, ["t"], nodes=["ModelCallLimitMiddleware.before_model"])
+    assert steps.counts == {"unsure": 2}
+
+
+def test_the_random_key_of_a_new_memory_is_no_change(statehouse):
+    def noting(*texts, key=uuid4):
+        def model(state, store):
+            for text in texts:
+                store.put(MEMORIES, str(key()), {"text": text})
+
+        return chain(statehouse, model=model)
+
+    graph, existing = noting("a", "b"), uuid4()
+    graph.store.put(MEMORIES, str(existing), {"text": "old"})
+    ask(graph, "two", "hi")
+    ask(noting("a"), "one", "hi")
+    assert rerun_steps(graph, ["two"], **MODEL).counts == {"unchanged": 1}
+    (step,) = rerun_steps(noting("c"), ["one"], **MODEL)
+    assert step.after == {"memories": [{"memories/u1/<new id 1>": {"text": "c"}}]}
+    for changed in (noting("c"), noting("a", "a"), noting("a", key=lambda: existing)):
+        assert rerun_steps(changed, ["one"], **MODEL).counts == {"memories": 1}
+
+
+def test_follow_stays_in_its_graph(statehouse):
+    inner = StateGraph(MessagesState).add_node("model", say).add_edge(START, "model").compile()
+    graph = chain(statehouse, recall=say, research=inner)
+    for first, second in [("recall", "research|model"), ("research|model", "recall")]:
+        with pytest.raises(InvalidRequestError, match="cannot enter or leave a subgraph"):
+            rerun_steps(graph, ["t"], nodes=[first], follow=[second])
+
+
+def test_no_threads_do_not_pass_in_silence(statehouse):
+    with pytest.warns(UserWarning, match="nothing was tested"):
+        assert rerun_steps(agent_of(statehouse), [], **MODEL) == []
 
 
 def test_steps_that_are_gone_are_refused(statehouse):
@@ -367,6 +458,7 @@ def test_a_deep_agent_is_exact(statehouse):
         ({"replace": {"home": ABSENT}}, "namespace and key"),
         ({"replace": {(MEMORIES, "home"): None}}, "ABSENT"),
         ({"config": ["flags"]}, "pass a dict"),
+        ({"config": {"configurable": {}, "tags": []}}, "only the values of `configurable`"),
         ({"concurrency": 0}, "concurrency"),
     ],
 )

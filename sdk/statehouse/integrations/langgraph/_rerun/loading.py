@@ -36,7 +36,10 @@ _BATCH_TASKS: Final = 16
 def selection_of(threads: Iterable[Any], namespace: str) -> Selection:
     """Check the `threads` of `rerun_steps`."""
     if isinstance(threads, str | bytes) or not isinstance(threads, Iterable):
-        raise InvalidRequestError(f"threads is {threads!r:.60}; pass a list")
+        raise InvalidRequestError(
+            f"threads is of the type {type(threads).__name__}; pass a list, such as of ids, the"
+            " `readers` of impact or the `threads` of a trace"
+        )
     selection: Selection = {}
     for given in threads:
         thread = getattr(given, "commit", given)  # A trace's `Reader` has an `AgentCommit`.

@@ -1,7 +1,9 @@
 """The store of a step that is run again: history, with its own writes and `replace` on top."""
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
+from uuid import UUID
 
 from langgraph.store.base import BaseStore, GetOp, Item, Op, PutOp, SearchItem, SearchOp
 
@@ -67,6 +69,8 @@ class Memories:
         """The original's commits to the store that this run has not made yet."""
         self._repeated_until = 0
         self._has_ended = False
+        self._generated: set[Names] = set()
+        """The items that either run has created under a random key."""
         self.written_before: Values = {}
         self.written: Values = {}
         self.used: set[Names] = set()
@@ -85,6 +89,8 @@ class Memories:
                 if row.key and row.agent_id.startswith(AGENTS):
                     item = StoredItem(row.agent_id, row)
                     values[item.names] = None if row.deleted else item.value
+                    if row.version == 1 and _is_random(item.names[1]):
+                        self._generated.add(item.names)
             if not values:
                 raise self._past.refuse(f"its write to the store, commit {commit_ts}, is not found")
             self._unrepeated.append((commit_ts, values))
@@ -115,6 +121,16 @@ class Memories:
         self._has_ended = True
         self._history.finish()
 
+    def labelled(self, written: Values) -> dict[str, Any]:
+        """Return one run's writes by name. A key that it has generated differs in every run."""
+        generated = self._generated - (self.written.keys() & self.written_before.keys())
+        labelled = {label_of(names): written[names] for names in written.keys() - generated}
+        new = [(names[0], written[names]) for names in written.keys() & generated]
+        new.sort(key=lambda item: json.dumps(item, sort_keys=True))
+        for number, (namespace, value) in enumerate(new, 1):
+            labelled[label_of((namespace, f"<new id {number}>"))] = value
+        return labelled
+
     @property
     def _span(self) -> tuple[int, int]:
         """The points at which history has exactly those of the original's writes that it made."""
@@ -124,6 +140,10 @@ class Memories:
     async def _change(self, client: AsyncStatehouse, store: StatehouseStore, op: PutOp) -> Values:
         names = tuple(op.namespace), op.key
         if op.value is not None:
+            if _is_random(op.key) and names not in self.written_before:
+                existing = await answer_at(store, client, GetOp(*names), self._span[1])
+                if existing.result is None:
+                    self._generated.add(names)
             return {names: to_json(dict(op.value))}
         if store._erase_on_delete:  # noqa: SLF001
             self._past.note_approximate(f"it erases {label_of(names)}, which no step records")
@@ -204,6 +224,13 @@ class Memories:
         fields["created_at"] = old.created_at if old else now
         fields["updated_at"] = old.updated_at if old else now
         return kind(namespace=names[0], key=names[1], value=to_json(value), **fields)
+
+
+def _is_random(key: str) -> bool:
+    try:
+        return UUID(str(key)).version in (4, 7)
+    except ValueError:
+        return False
 
 
 def _is_original(past: Past) -> bool:

@@ -10,19 +10,15 @@ from langchain_core.messages import HumanMessage, ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.checkpoint.base import CheckpointTuple
 
+from statehouse import InvalidRequestError
 from statehouse._toolkit.reruns import Past
 from statehouse._values.http_errors import safe_repr
 from statehouse.integrations.langgraph._format import layout
+from statehouse.integrations.langgraph._format.user_field import user_id_of
 from statehouse.integrations.langgraph._rerun import outcome
 from statehouse.integrations.langgraph._rerun.graphs import TestedGraph, not_live
 from statehouse.integrations.langgraph._rerun.isolation import StepSaver, ToolGuard
-from statehouse.integrations.langgraph._rerun.memories import (
-    Memories,
-    Names,
-    StepStore,
-    Values,
-    label_of,
-)
+from statehouse.integrations.langgraph._rerun.memories import Memories, Names, StepStore, Values
 from statehouse.integrations.langgraph._rerun.outcome import Write
 from statehouse.integrations.langgraph._rerun.recorded import NO_TASK, Attempt, Superstep
 from statehouse.integrations.langgraph._rerun.results import StepRerun
@@ -109,9 +105,11 @@ class StepRun:
             if _has_tool_results(attempt.place.node, self._writes_of(attempt)):
                 self._check_live(attempt.place.node, "tools")
         metadata, result.config = self._stored_config()
-        given = setup.config(result) if callable(setup.config) else setup.config or {}
+        given = setup.config(result) if callable(setup.config) else setup.config
+        given = settings_in(given)
         run_context = setup.context(result) if callable(setup.context) else setup.context
         self._check_given([*result.config, *given], run_context)
+        self._check_user(run_context)
         self._restore_command()
         settings = {**result.config, **given, "thread_id": thread_id}
         config = {
@@ -148,6 +146,16 @@ class StepRun:
                 f"its run had values that are not stored ({', '.join(missing)}); pass them as"
                 f" {' and '.join(options)}"
             )
+        for name in unstored.defaulted_names(names, run_context):
+            self._past.note_approximate(f"{name} has its default, but its run had another value")
+
+    def _check_user(self, run_context: object) -> None:
+        """One `context` for all threads is right for only one customer's."""
+        for name, stored in self._task.result.config.items():
+            is_user = name in self._task.step.record.value.get(layout.CONTEXT_USERS, {})
+            given = user_id_of(context.field_of(run_context, name)) if is_user else None
+            if given not in (None, user_id_of(stored)):
+                self._past.note_approximate(f"context.{name} is not the one that its run had")
 
     def _restore_command(self) -> None:
         """Apply again the `update` of each `Command` that had resumed the run by then."""
@@ -258,17 +266,25 @@ class StepRun:
         result, memories = self._task.result, self.memories
         before = [write for attempt in self._task.attempts for write in self._writes_of(attempt)]
         result.before, result.after = (
-            outcome.outcome_of(
-                writes,
-                {label_of(names): new for names, new in put.items()},
-                self._tested.tool_nodes,
-            )
+            outcome.outcome_of(writes, memories.labelled(put), self._tested.tool_nodes)
             for writes, put in ((before, memories.written_before), (after, memories.written))
         )
         outcome.without_middleware_edges(result.before, result.after)
         # LangGraph saves in the background, and tasks share their state's objects.
         for channel in sorted(self._saver.edited) if result.before != result.after else ():
             self._past.note_approximate(f"{channel} is edited in place, so its record may be off")
+
+
+def settings_in(config: object) -> Mapping[str, Any]:
+    """Check the `config` of `rerun_steps`, which may also have the shape that `invoke` takes."""
+    if isinstance(config, Mapping) and config.keys() == {"configurable"}:
+        config = config["configurable"]
+    if not isinstance(config, Mapping | None) or "configurable" in (config or ()):
+        raise InvalidRequestError(
+            "config takes only the values of `configurable`; pass a dict of them, or a function"
+            " that returns it"
+        )
+    return config or {}
 
 
 def _has_tool_results(node: str, writes: list[Write]) -> bool:

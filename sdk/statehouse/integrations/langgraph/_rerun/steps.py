@@ -19,7 +19,7 @@ from statehouse.integrations.langgraph._rerun.graphs import tested_graphs
 from statehouse.integrations.langgraph._rerun.loading import Loader, refusing, selection_of
 from statehouse.integrations.langgraph._rerun.memories import label_of, replacements_in
 from statehouse.integrations.langgraph._rerun.results import StepRerun, StepReruns, gravest_first
-from statehouse.integrations.langgraph._rerun.step_run import Setup, StepRun
+from statehouse.integrations.langgraph._rerun.step_run import Setup, StepRun, settings_in
 from statehouse.integrations.langgraph._runtime.contract import check_gates
 from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
 
@@ -51,7 +51,7 @@ def rerun_steps(
             `impact`. Of a reader, only the step that read is run.
         nodes: The nodes to run, such as `["model"]`, or `["research|model"]` in a subgraph.
         follow: The nodes that may go on from a step's new result, as a model after a retrieval.
-            What they do counts as part of that step.
+            What they do counts as part of that step. They cannot enter or leave a subgraph.
         replace: A new value, or `ABSENT`, for some memories. Each is named by its namespace and
             key, as in `(("memories", "u1"), "address")`, or by its `agent_id` and `key`.
         config: Values for `configurable` besides the stored ones, which are strings and numbers.
@@ -140,8 +140,8 @@ class _Plan:
         saver = getattr(graph, "checkpointer", None)
         if not isinstance(saver, StatehouseSaver):
             raise InvalidRequestError("pass a graph that is compiled with a StatehouseSaver")
-        if not callable(config) and not isinstance(config, Mapping | None):
-            raise InvalidRequestError(f"config is {config!r:.60}; pass a dict or a function")
+        if not callable(config):
+            config = settings_in(config)
         if graph.context_schema is not None and context is None:
             raise InvalidRequestError(
                 "the graph has a context_schema, and a run's context is not stored. Nothing was"
@@ -151,6 +151,7 @@ class _Plan:
         if not self._nodes:
             raise InvalidRequestError('nodes is empty; name those to run, such as ["model"]')
         graphs = tested_graphs(graph, sorted(self._nodes | follow), live)
+        _check_follow(self._nodes, follow)
         replaced = replacements_in(replace)
         self.setup = Setup(saver, graph.store, graphs, follow, live, replaced, config, context)
         client = saver.client
@@ -160,6 +161,8 @@ class _Plan:
 
     def finish(self) -> StepReruns:
         results, seen = self.loader.results, self.loader.nodes_seen
+        if not results and not seen:  # A test of the counts would pass.
+            warnings.warn("no thread with a step was given, so nothing was tested", stacklevel=3)
         if seen and (missing := self._nodes - seen):
             problem = (
                 f"these threads have no step of {', '.join(sorted(missing))}, but only of"
@@ -182,6 +185,15 @@ class _Plan:
             doubts.append("no step led to a node in follow; name the nodes between them too")
         for result in results:
             result.approximate += tuple(doubts)
+
+
+def _check_follow(nodes: frozenset[str], follow: frozenset[str]) -> None:
+    subgraphs = {name.rpartition("|")[0] for name in nodes}
+    if outside := sorted(name for name in follow if name.rpartition("|")[0] not in subgraphs):
+        raise InvalidRequestError(
+            f"follow cannot enter or leave a subgraph, so no step leads to {', '.join(outside)}."
+            " Nothing was run; name only the nodes in the same graph as one in nodes"
+        )
 
 
 def _names(option: str, names: Iterable[str]) -> frozenset[str]:

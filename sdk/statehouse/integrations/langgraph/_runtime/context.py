@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec import Struct, structs
+from pydantic import BaseModel
 
 from statehouse.integrations.langgraph._runtime import runs
 
@@ -134,7 +135,11 @@ def invocation_of(config: Config) -> object:
 
 def context_field(config: Config, name: str) -> object:
     """Return a field of what a run was given as `context=`, or None."""
-    given = context_of(config)
+    return field_of(context_of(config), name)
+
+
+def field_of(given: object, name: str) -> object:
+    """Return a field of a context, or None."""
     try:
         return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
     except Exception:  # It may be a property that raises if nobody is logged in.
@@ -162,6 +167,23 @@ def field_names(context: object) -> list[str]:
         return [field.name for field in dataclasses.fields(context)]
     fields = context if isinstance(context, Mapping) else getattr(context, "__dict__", ())
     return list(map(str, fields))
+
+
+def fields_at_default(context: Any) -> set[str]:
+    """Return the fields of a dataclass or a Pydantic model that have their default values."""
+    if dataclasses.is_dataclass(context):
+        fields: Mapping[str, Any] = context.__dataclass_fields__
+    else:
+        fields = type(context).model_fields if isinstance(context, BaseModel) else {}
+    return {name for name, field in fields.items() if _is_default(field_of(context, name), field)}
+
+
+def _is_default(value: object, field: Any) -> bool:
+    """This runs in each step, so it calls neither a factory nor the `==` of a user's class."""
+    if field.default_factory in (list, dict, set):
+        return type(value) is field.default_factory and not value
+    is_plain = type(value) in (str, int, float) and type(value) is type(field.default)
+    return value is field.default or (is_plain and value == field.default)
 
 
 def control_of(config: Config) -> object:

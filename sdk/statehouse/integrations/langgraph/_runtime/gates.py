@@ -17,6 +17,12 @@ _GATEKEEPER: Final = "__pregel_statehouse_gatekeeper"
 _CALL: Final = "__pregel_call"
 _PUSH: Final = "__pregel_push"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d+)(, \d+)?")
+_MIDDLEWARE_STATE: Final = (
+    "run_model_call_count",
+    "run_tool_call_count",
+    "shell_session_resources",
+)
+"""The private, untracked keys of LangChain's own middleware, which no call of the model uses."""
 
 
 class Place(NamedTuple):
@@ -118,5 +124,7 @@ def untracked_inputs(graph: Any, node: str) -> list[str]:
         name
         for name in ([names] if isinstance(names, str) else names)
         # A private one is a framework's cache, as `_blob_payloads` of a deep agent is.
-        if isinstance(graph.channels.get(name), UntrackedValue) and not name.startswith("_")
+        if isinstance(graph.channels.get(name), UntrackedValue)
+        and not name.startswith("_")
+        and not (node == "model" and name in _MIDDLEWARE_STATE)
     ]

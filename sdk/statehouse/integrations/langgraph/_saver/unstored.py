@@ -15,14 +15,17 @@ _NAME_CHARS_MAX: Final = 48
 
 
 def unstored_names(config: Any) -> list[str]:
-    """Return the `UNSTORED` of a task's writes. A context without fields is just `context`."""
+    """Return the `UNSTORED` of a task's writes. A context of mere defaults is just `context`."""
     settings = context.settings_of(config)
     names = sorted(
         f"{_CONFIG}{name}"
         for name in context.own_settings(config)
         if not _is_in_metadata(name, settings.get(name)) and name not in uuid_users_in(config, {})
     )[:_NAMES_MAX]
-    names += _context_names(context.context_of(config))[:_NAMES_MAX]
+    if (given := context.context_of(config)) is not None:
+        defaults = context.fields_at_default(given)
+        fields = [name for name in context.field_names(given) if name not in defaults]
+        names += _context_names(fields)[:_NAMES_MAX] or [_CONTEXT]
     return list(map(_storable, names))
 
 
@@ -30,15 +33,19 @@ def missing_names(recorded: Iterable[str], settings: Iterable[str], given: objec
     """Return which of a task's `UNSTORED` a run with these settings and this context lacks."""
     names = [f"{_CONFIG}{name}" for name in settings]
     if given is not None:
-        names += [_CONTEXT, *_context_names(given)]
+        names += [_CONTEXT, *_context_names(context.field_names(given))]
     present = set(map(_storable, names))
     return [name for name in recorded if name not in present]
 
 
-def _context_names(given: object) -> list[str]:
-    if given is None:
-        return []
-    return [f"{_CONTEXT}.{name}" for name in context.field_names(given)] or [_CONTEXT]
+def defaulted_names(recorded: Iterable[str], given: object) -> list[str]:
+    """Return which of a task's `UNSTORED` this context leaves at their defaults."""
+    defaults = set(map(_storable, _context_names(context.fields_at_default(given))))
+    return [name for name in recorded if name in defaults]
+
+
+def _context_names(fields: Iterable[str]) -> list[str]:
+    return [f"{_CONTEXT}.{name}" for name in fields]
 
 
 def _storable(name: str) -> str:
