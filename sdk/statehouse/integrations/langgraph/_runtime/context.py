@@ -25,6 +25,10 @@ _TASK_ID: Final = "__pregel_task_id"
 _RUN_SETTINGS: Final = frozenset({"thread_id", "checkpoint_id", "checkpoint_ns", _CHECKPOINT_MAP})
 _ATTACHMENT: Final = "__pregel_statehouse_run"
 """Our own key. LangGraph leaves names with its prefix out of what it streams and stores."""
+GATEKEEPER_KEY: Final = "__pregel_statehouse_gatekeeper"
+"""Another of our own, for `gates`."""
+CALL_KEY: Final = "__pregel_call"
+"""The function through which a node calls a `@task`."""
 
 
 class GraphTask(Struct, frozen=True):

@@ -12,9 +12,8 @@ from langchain_core.runnables import Runnable
 from langgraph.channels import UntrackedValue
 from langgraph.errors import GraphInterrupt
 
-_GATEKEEPER: Final = "__pregel_statehouse_gatekeeper"
-"""Our own key. LangGraph leaves names with its prefix out of what it streams and stores."""
-_CALL: Final = "__pregel_call"
+from statehouse.integrations.langgraph._runtime.context import CALL_KEY, GATEKEEPER_KEY
+
 _PUSH: Final = "__pregel_push"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d+)(, \d+)?")
 _MIDDLEWARE_STATE: Final = (
@@ -45,7 +44,7 @@ class Arrival(NamedTuple):
 
     def divert_functions(self, call: Callable[..., Any]) -> None:
         """Make each `@task` that the node calls run `call` instead."""
-        self.settings[_CALL] = call
+        self.settings[CALL_KEY] = call
 
 
 Gatekeeper = Callable[[Arrival], bool]
@@ -69,7 +68,7 @@ def _ask_gatekeeper(input: Any, config: Any) -> None:
     fields, settings = config["metadata"], config["configurable"]
     task_id = fields["langgraph_checkpoint_ns"].rpartition(":")[2]
     place = place_of(fields["langgraph_node"], fields["langgraph_path"])
-    if not settings[_GATEKEEPER](
+    if not settings[GATEKEEPER_KEY](
         Arrival(task_id, fields["langgraph_step"], place, input, settings)
     ):
         raise GraphInterrupt  # Without a question, it leaves no write.
@@ -92,7 +91,7 @@ def with_storage(graph: Any, saver: object, store: object) -> Any:
 
 def with_gatekeeper(settings: Mapping[str, Any], gatekeeper: Gatekeeper) -> dict[str, Any]:
     """Return the `configurable` for a run of a `gated` graph."""
-    return {**settings, _GATEKEEPER: gatekeeper}
+    return {**settings, GATEKEEPER_KEY: gatekeeper}
 
 
 def place_of(node: str, path: tuple[Any, ...]) -> Place:
