@@ -34,8 +34,8 @@ def running_console(
 
     `limits` replaces constants, such as `pages.threads.THREADS_PER_PAGE`.
     """
-    with_limits = forking.script("statehouse.cli", _WITH_LIMITS.format(limits=limits))
-    program = ["-c", with_limits] if limits else ["-m", "statehouse.cli"]
+    # With limits it is not forked: they must be replaced before other modules import them by name.
+    program = ["-c", _WITH_LIMITS.format(limits=limits)] if limits else ["-m", "statehouse.cli"]
     command = [sys.executable, *program, "--url", endpoints]
     command += ["--credentials", credentials] if credentials else []
     command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace", *options]

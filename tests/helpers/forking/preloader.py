@@ -133,9 +133,13 @@ def _report_exit(connection, pid):
     def kill_with_launcher():
         with suppress(ConnectionError):
             connection.recv(1)
-        os.kill(pid, signal.SIGKILL)
+        with killing:
+            os.kill(pid, signal.SIGKILL)
 
-    threading.Thread(target=kill_with_launcher).start()
+    killing = threading.Lock()
+    threading.Thread(target=kill_with_launcher, daemon=True).start()
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    killing.acquire()  # For good: once the fork is reaped, its pid may be another process's.
     connection.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
