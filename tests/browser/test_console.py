@@ -300,7 +300,8 @@ def test_pages_stay_small_with_large_values_and_many_keys(open_console, client, 
             for request in requests
             if request.resource_type not in ("fetch", "eventsource")
         }
-        assert len(resource_urls) <= 5, resource_urls
+        # The page, its icon, its style sheet and three scripts.
+        assert len(resource_urls) <= 6, resource_urls
 
 
 def paths(agent):
