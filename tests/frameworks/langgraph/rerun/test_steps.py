@@ -471,3 +471,14 @@ def test_a_renamed_node_does_not_look_unchanged(statehouse):
     ask(chain(statehouse, model=say), "t", "hi")
     with pytest.raises(InvalidRequestError, match="no step of llm, but only of model"):
         rerun_steps(chain(statehouse, llm=say), ["t"], nodes=["llm"])
+
+
+def test_a_step_with_more_settings_than_are_recorded_is_not_exact(statehouse):
+    graph = chain(statehouse, model=lambda _: say("Hello"))
+    settings = {f"option_{number:02}": [number] for number in range(40)}
+    graph.invoke({"messages": ["Hi"]}, config_of("t", **settings))
+
+    del settings["option_39"]
+    (step,) = rerun_steps(graph, ["t"], nodes=["model"], config=settings)
+    assert step.verdict == "unsure"
+    assert "too many" in step.approximate[0]

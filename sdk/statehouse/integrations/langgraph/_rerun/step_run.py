@@ -146,6 +146,8 @@ class StepRun:
                 f"its run had values that are not stored ({', '.join(missing)}); pass them as"
                 f" {' and '.join(options)}"
             )
+        if unstored.MORE in names:
+            self._past.note_approximate("its run had too many config or context values to check")
         for name in unstored.defaulted_names(names, run_context):
             self._past.note_approximate(f"{name} has its default, but its run had another value")
 

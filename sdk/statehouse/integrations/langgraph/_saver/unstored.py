@@ -8,6 +8,8 @@ from statehouse.integrations.langgraph._saver.users.run_users import uuid_users_
 
 _CONFIG: Final = "config."
 _CONTEXT: Final = "context"
+MORE: Final = "..."
+"""Stands for the names that did not fit."""
 
 # Each task's result has the names, and listings read only its first bytes.
 _NAMES_MAX: Final = 16
@@ -21,11 +23,12 @@ def unstored_names(config: Any) -> list[str]:
         f"{_CONFIG}{name}"
         for name in context.own_settings(config)
         if not _is_in_metadata(name, settings.get(name)) and name not in uuid_users_in(config, {})
-    )[:_NAMES_MAX]
+    )
+    names = _first_of(names)
     if (given := context.context_of(config)) is not None:
         defaults = context.fields_at_default(given)
         fields = [name for name in context.field_names(given) if name not in defaults]
-        names += _context_names(fields)[:_NAMES_MAX] or [_CONTEXT]
+        names += _first_of(_context_names(fields)) or [_CONTEXT]
     return list(map(_storable, names))
 
 
@@ -34,7 +37,7 @@ def missing_names(recorded: Iterable[str], settings: Iterable[str], given: objec
     names = [f"{_CONFIG}{name}" for name in settings]
     if given is not None:
         names += [_CONTEXT, *_context_names(context.field_names(given))]
-    present = set(map(_storable, names))
+    present = {MORE, *map(_storable, names)}
     return [name for name in recorded if name not in present]
 
 
@@ -42,6 +45,10 @@ def defaulted_names(recorded: Iterable[str], given: object) -> list[str]:
     """Return which of a task's `UNSTORED` this context leaves at their defaults."""
     defaults = set(map(_storable, _context_names(context.fields_at_default(given))))
     return [name for name in recorded if name in defaults]
+
+
+def _first_of(names: list[str]) -> list[str]:
+    return names if len(names) <= _NAMES_MAX else [*names[:_NAMES_MAX], MORE]
 
 
 def _context_names(fields: Iterable[str]) -> list[str]:
