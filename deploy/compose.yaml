@@ -1,4 +1,4 @@
-# Three nodes on one machine, with the gateway, the console and daily backups:
+# Three nodes on one machine, with the gateway, the console and scheduled backups:
 #   docker compose -f deploy/compose.yaml up --build
 #   docker compose -f deploy/compose.yaml exec n1 statehousectl cluster init    # the first time
 # Or, for development, one container with a database, the gateway and the console:
