@@ -9,10 +9,11 @@ from playwright.sync_api import expect, sync_playwright
 
 from tests.fixtures import clients
 from tests.helpers.console import leader_url, running_console
+from tests.helpers.waiting import TIMEOUT_S
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or "chromium"
 WINDOW = {"width": 1280, "height": 800}
-TIMEOUT_MS = 60_000
+TIMEOUT_MS = TIMEOUT_S * 1000
 
 expect.set_options(timeout=TIMEOUT_MS)
 

@@ -22,6 +22,7 @@ from tests.checkers.history import (
     validate,
     write_history,
 )
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def commit(txn_id="t1", client="c", called=10, returned=20, **other):
@@ -66,7 +67,7 @@ def test_histories_of_several_processes_share_one_clock(tmp_path):
     for client in ("a", "b"):
         process = spawn.Process(target=record_three, args=(str(tmp_path / client), client))
         process.start()
-        process.join(60)
+        process.join(TIMEOUT_S)
         assert process.exitcode == 0
     history = read_history(sorted(tmp_path.iterdir()))
     validate(history)

@@ -24,7 +24,7 @@ from statehouse import Statehouse
 from tests.conftest import StartCluster
 from tests.fuzz.targets import seeds
 from tests.helpers.seeds import seeds_of
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "3"))
 RSS_MIB_MAX = 512
@@ -159,7 +159,9 @@ def test_node_survives_random_input_on_its_ports(
 @pytest.mark.slow
 def test_idle_connections_use_little_memory_and_block_no_peer(node: LocalCluster) -> None:
     host, _, port = node.node(1).peer_address.rpartition(":")
-    idle_connections = [socket.create_connection((host, int(port)), timeout=60) for _ in range(500)]
+    idle_connections = [
+        socket.create_connection((host, int(port)), timeout=TIMEOUT_S) for _ in range(500)
+    ]
     try:
         reply = eventually(
             lambda: _probe(node.node(1).peer_address), description="a reply to a probe"

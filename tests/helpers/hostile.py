@@ -17,6 +17,7 @@ from statehouse_cluster.network.handshake import (
 from statehouse_cluster.network.wire import FrameReader, frame
 
 from tests.helpers.peers import Peer, until
+from tests.helpers.waiting import TIMEOUT_S
 
 
 class HostileMember(Peer):
@@ -59,7 +60,7 @@ def send_after_hello(address: str, hello: Hello, payload: bytes) -> HelloReply |
     Returns None if the node closed the connection without a reply.
     """
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=10) as link:
+    with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as link:
         link.sendall(frame(encode_hello(hello)))
         reader, reply = FrameReader(), None
         with contextlib.suppress(ConnectionError):

@@ -11,6 +11,7 @@ from statehouse_proto.v2 import state_pb2
 
 from scripts.bench.loads.generators import Call, Window, closed_loop
 from statehouse import AsyncStatehouse, Statehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 FEW, OTHER = "few keys", "other"
 KEYS = {FEW: 10_000, OTHER: 64}
@@ -83,7 +84,7 @@ async def _receive(stream: Any) -> None:
 
 @asynccontextmanager
 async def mixed(_process: int, url: str) -> AsyncIterator[Mixed]:
-    async with AsyncStatehouse(url, timeout=60) as client:
+    async with AsyncStatehouse(url, timeout=TIMEOUT_S) as client:
         address = (await client.cluster.status()).leader_address
         async with grpc.aio.insecure_channel(address) as leader:
             yield Mixed(client, leader)

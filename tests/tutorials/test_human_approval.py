@@ -10,7 +10,7 @@ import pytest
 
 from statehouse import ConflictError, Statehouse
 from tests.helpers import markdown
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/tutorials/2-human-approval.md"
 REFUNDS = 20
@@ -64,7 +64,9 @@ def test_racing_workers_pay_each_refund_once(approver, tmp_path):
     workers[0].kill()
     with approver.begin_transaction() as tx:
         tx.write("desk", "closed", True)
-    lines = [line for worker in workers for line in worker.communicate(timeout=120)[0].splitlines()]
+    lines = [
+        line for worker in workers for line in worker.communicate(timeout=TIMEOUT_S)[0].splitlines()
+    ]
 
     assert [worker.returncode for worker in workers] == [-9, 0, 0]
     payment_records = approver.scan_prefix("bank", "payment/")

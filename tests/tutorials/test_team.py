@@ -14,7 +14,7 @@ from statehouse.testing import LocalCluster
 
 from statehouse import conversations
 from tests.helpers import markdown
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parents[1] / "docs/tutorials/4-team.md"
@@ -40,7 +40,7 @@ class Team:
             self.workers[worker.pid] = worker
 
     def exit_codes(self):
-        return sorted(worker.wait(120) for worker in self.workers.values())
+        return sorted(worker.wait(TIMEOUT_S) for worker in self.workers.values())
 
     def calls(self):
         by_task = defaultdict(list)
@@ -85,7 +85,7 @@ def test_team_survives_a_killed_worker_a_stopped_one_and_a_leader_kill(own_clust
         team.start(4)
         eventually(lambda: len(team.calls()) >= 5, description="the first calls")
         own_cluster.kill(eventually(own_cluster.leader))
-        eventually(lambda: not client.list_keys("queue"), timeout_s=180)
+        eventually(lambda: not client.list_keys("queue"))
         stopped_call = team.calls()["stop"][0]
         team.workers[stopped_call["pid"]].send_signal(signal.SIGCONT)
         for person in ("grace", "ada"):

@@ -13,6 +13,8 @@ from statehouse_server import daemon
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreOpenError
 
+from tests.helpers.waiting import TIMEOUT_S
+
 
 def caused_by(error, number):
     error.__cause__ = OSError(number, os.strerror(number))
@@ -91,7 +93,7 @@ def test_clients_beyond_the_connection_limit_are_disconnected():
         port = server.bind("127.0.0.1", 0)
         await server._server.start()
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(6)]
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             # The server either sends its HTTP/2 settings or closes the connection.
             first_bytes = [await reader.read(1) for reader, _ in streams]
         for _, writer in streams:

@@ -26,7 +26,7 @@ from tests.helpers.agents import error_message
 from tests.helpers.certificates import CertificateAuthority
 from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 GUIDE_SECTION = "TLS encryption and authentication"
 RECONNECTING_CLIENTS = 400
@@ -51,7 +51,7 @@ def machines(tmp_path_factory):
 
 def client(machines, user="ada", kind=Statehouse):
     url = [node.client_address for node in machines.nodes[:3]]
-    return kind(url, timeout=60, credentials=machines.directory / f"certs/{user}.toml")
+    return kind(url, timeout=TIMEOUT_S, credentials=machines.directory / f"certs/{user}.toml")
 
 
 class BackgroundWriters:

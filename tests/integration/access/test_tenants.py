@@ -19,7 +19,7 @@ from statehouse_server.core import limits
 from statehouse import StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.tenant import Tenant, acquire, put, rejection
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -197,7 +197,7 @@ def test_leases_are_limited_after_a_leader_change(cluster, connect):
     eventually(lambda: forwarded_rejection() == "user_leases_max")
     leader = node_of(cluster, leads=True)
     leader.signal(signal.SIGKILL)
-    assert leader.wait_for_exit(20)
+    assert leader.wait_for_exit(TIMEOUT_S)
     with cluster.client("ada", namespace="ada") as ada, ada.lease("a", "lock"):
         pass
     assert eventually(exceeded_limit) == "user_leases_max"

@@ -28,7 +28,7 @@ from statehouse_server.storage.files.directory import database_in_use
 
 from tests.helpers import markdown, members
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -63,7 +63,7 @@ def witness(capsys):
 def stop(secure):
     for node in secure.nodes:
         node.signal(signal.SIGTERM)
-    assert all(node.wait_for_exit(60) for node in secure.nodes)
+    assert all(node.wait_for_exit(TIMEOUT_S) for node in secure.nodes)
 
 
 def start(secure):

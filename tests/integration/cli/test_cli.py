@@ -10,7 +10,7 @@ import pytest
 from statehouse import Statehouse
 from tests.helpers import forking
 from tests.helpers.shell import CTL, Shell
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 def test_health_and_version(ctl):
@@ -104,7 +104,7 @@ def test_broken_pipe_is_silent(ctl, agent_id):
         ctl.output("put", agent_id, f"k{number}", "-", stdin=json.dumps("x" * 200_000))
     pipeline = f'"{sys.executable}" -m statehouse.cli replay {agent_id} --json | head -c 10'
     result = subprocess.run(
-        ["bash", "-c", pipeline], env=ctl.environment, capture_output=True, check=False, timeout=60
+        ["bash", "-c", pipeline], env=ctl.environment, capture_output=True, check=False
     )
     assert len(result.stdout) == 10
     assert result.stderr == b""
@@ -136,7 +136,7 @@ def test_tail_survives_leader_failure(fresh_cluster, agent_id):
         assert values == list(range(20)), "events must arrive once and in order"
     finally:
         tail.send_signal(2)
-        code = tail.wait(timeout=60)
+        code = tail.wait(timeout=TIMEOUT_S)
         listener.join()
         message = tail.stderr.read()
         tail.stdout.close()

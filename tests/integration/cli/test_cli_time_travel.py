@@ -14,7 +14,7 @@ from statehouse_server.storage.database import Database
 
 from statehouse import Statehouse
 from tests.helpers.shell import Shell
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 @pytest.fixture
@@ -175,7 +175,7 @@ class WatchProcess:
     def stop(self, signal):
         """Send the signal and return the exit code and standard error."""
         self.process.send_signal(signal)
-        code = self.process.wait(timeout=60)
+        code = self.process.wait(timeout=TIMEOUT_S)
         self._listener.join()
         stderr = self.process.stderr.read()
         self.process.stdout.close()

@@ -18,6 +18,7 @@ from statehouse import (
     TransactionError,
 )
 from tests.conftest import StartCluster
+from tests.helpers.waiting import TIMEOUT_S
 from tests.helpers.workload import AGENT, WriterOutcomes, check_history
 
 TASKS = 64
@@ -32,15 +33,15 @@ async def put(client: AsyncStatehouse, agent_id: str, key: str, value: object) -
     return tx.commit_ts
 
 
-async def until(condition: Callable[[], T], *, timeout_s: float, description: str) -> T:
+async def until(condition: Callable[[], T], *, description: str) -> T:
     """Return the first truthy result of `condition`."""
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(TIMEOUT_S):
             while not (value := condition()):
                 await asyncio.sleep(0.02)
             return value
     except TimeoutError:
-        raise AssertionError(f"{description} did not happen within {timeout_s:g} s") from None
+        raise AssertionError(f"{description} did not happen within {TIMEOUT_S:g} s") from None
 
 
 def run_scenario(
@@ -216,11 +217,10 @@ def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster
             before = writers.acknowledged_count
             await until(
                 lambda before=before: writers.acknowledged_count > before + 500,
-                timeout_s=60,
                 description="500 more commits",
             )
             if kill:
-                leader = await until(cluster.leader, timeout_s=60, description="a leader")
+                leader = await until(cluster.leader, description="a leader")
                 cluster.kill(leader)
                 cluster.spawn(leader)
         await writers.stop()
@@ -238,16 +238,13 @@ def test_retried_cancelled_commits_are_applied_exactly_once(
 
     async def scenario(client: AsyncStatehouse) -> None:
         writers = Writers(client, TASKS, cancel_probability=0.2)
-        await until(
-            lambda: len(writers.in_doubt) > 100, timeout_s=60, description="100 cancelled commits"
-        )
-        leader = await until(cluster.leader, timeout_s=60, description="a leader")
+        await until(lambda: len(writers.in_doubt) > 100, description="100 cancelled commits")
+        leader = await until(cluster.leader, description="a leader")
         cluster.kill(leader)
         cluster.spawn(leader)
         before = writers.acknowledged_count
         await until(
             lambda: writers.acknowledged_count > before + 300,
-            timeout_s=60,
             description="more commits",
         )
         await writers.stop()
@@ -257,6 +254,6 @@ def test_retried_cancelled_commits_are_applied_exactly_once(
 
 
 def check(cluster: LocalCluster, writers: Writers) -> None:
-    cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
+    cluster.wait(lambda reports: all(report.serving for report in reports), timeout=TIMEOUT_S)
     with Statehouse(cluster.endpoints) as client:
         check_history(client, writers.outcomes)

@@ -18,7 +18,7 @@ from statehouse_proto import fast_path, frames
 from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
 from tests.helpers.relay import Relay
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 class OnLoop:
@@ -162,7 +162,7 @@ def test_nothing_is_sent_to_another_process(node, connect, monkeypatch):
         connect(node.client_address) as client,
     ):
         divert(monkeypatch, lambda _: other.getsockname()[1])
-        other.settimeout(60)
+        other.settimeout(TIMEOUT_S)
         received = pool.submit(impersonate)
         use_until(client, lambda _: received.done())
         assert received.result() == b""
@@ -234,7 +234,7 @@ def test_a_client_with_a_token_follows_restarts_and_a_node_can_switch_it_off(tmp
 
         def restart(*flags):
             node.signal(signal.SIGTERM)
-            assert node.wait_for_exit(60)
+            assert node.wait_for_exit(TIMEOUT_S)
             cluster.start(node, "--peers", f"n1={node.peer_address}", *flags)
 
         use_until(client, Dialer.usable)

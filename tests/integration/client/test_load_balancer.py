@@ -24,7 +24,7 @@ from tests.helpers import haproxy
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shell import Shell
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -86,7 +86,7 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
                 if fault is signal.SIGSTOP:
                     leader.signal(signal.SIGCONT)
                 else:
-                    assert leader.wait_for_exit(20)
+                    assert leader.wait_for_exit(TIMEOUT_S)
                     balanced.cluster.start(leader)
                 eventually(lambda: Shell(balanced)("cluster", "status").returncode == 0)
         finally:
@@ -117,7 +117,7 @@ def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path
     async def poll():
         async with AsyncStatehouse() as client:
             nodes = Nodes(client, lambda: datetime(2020, 1, 1, tzinfo=UTC))
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not (nodes.is_healthy and len(nodes.up) == 3):
                     await nodes.poll()
             return sorted(status.name for status in nodes.up)

@@ -12,7 +12,7 @@ from statehouse.testing import LocalCluster
 from statehouse import ConflictError, Get, Statehouse, TooLargeError, TransactionError
 from tests.conftest import StartCluster
 from tests.helpers.agents import put
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 from tests.helpers.workload import Writers, check_history
 
 THREADS = 64
@@ -24,7 +24,7 @@ def run_concurrently(work: Callable[[int], object]) -> list[object]:
     outcomes: list[object] = [None] * THREADS
 
     def run(number: int) -> None:
-        start.wait(30)
+        start.wait(TIMEOUT_S)
         try:
             outcomes[number] = work(number)
         except Exception as error:
@@ -34,7 +34,7 @@ def run_concurrently(work: Callable[[int], object]) -> list[object]:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
     return outcomes
 
@@ -131,7 +131,7 @@ def test_leader_failure_mid_stream_loses_and_duplicates_nothing(
             )
         finally:
             writers.stop()
-        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
+        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=TIMEOUT_S)
         check_history(client, writers.outcomes)
 
 

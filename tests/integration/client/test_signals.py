@@ -16,7 +16,7 @@ pytestmark = pytest.mark.network
 
 def output_of(*arguments):
     command = [sys.executable, "-P", *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    result = subprocess.run(command, capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
     return result.stdout
 

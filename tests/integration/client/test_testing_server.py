@@ -104,7 +104,6 @@ def test_each_test_has_a_fresh_namespace_also_under_xdist(tmp_path):
         env=environment | {"STATEHOUSE_CREDENTIALS": "for a real cluster"},
         capture_output=True,
         text=True,
-        timeout=120,
     )
     assert "4 passed" in result.stdout, result.stdout + result.stderr
 
@@ -152,7 +151,6 @@ def test_a_call_to_the_real_database_fails_a_test_that_has_the_fixture(tmp_path)
             env=environment | {"STATEHOUSE_URL": real.url},
             capture_output=True,
             text=True,
-            timeout=120,
         ).stdout
         assert client.list_keys("policy") == ["other"]
     assert "2 failed, 3 passed, 1 error" in output, output

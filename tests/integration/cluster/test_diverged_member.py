@@ -15,7 +15,6 @@ from statehouse import Statehouse
 from tests.conftest import StartCluster
 from tests.helpers.waiting import eventually
 
-WAIT_S = 60
 COMMITS = 20
 
 
@@ -59,15 +58,11 @@ def test_diverged_member_stops_and_the_cluster_continues(
         for number in range(COMMITS):
             with client.begin_transaction() as tx:
                 tx.write("agent", "key", number)
-        eventually(
-            lambda: commits(cluster, 3) == COMMITS, timeout_s=WAIT_S, description="n3 to catch up"
-        )
+        eventually(lambda: commits(cluster, 3) == COMMITS, description="n3 to catch up")
         cluster.stop_node(3)
         assert tamper(cluster.node(3).data) == COMMITS
         cluster.spawn(3)
-        eventually(
-            lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S, description="n3 to stop"
-        )
+        eventually(lambda: cluster.node(3).pid() is None, description="n3 to stop")
         log = cluster.node(3).log.read_text()
         assert "Fatal error; the node is stopping" in log
         assert f"at commit_ts {COMMITS} the history of n3 has the hash {'ee' * HASH_BYTES}" in log
@@ -82,7 +77,7 @@ def test_diverged_member_stops_and_the_cluster_continues(
     for number in (1, 2):
         cluster.stop_node(number)
     cluster.spawn(3)
-    status = eventually(lambda: cluster.reports()[2].status, timeout_s=WAIT_S)
+    status = eventually(lambda: cluster.reports()[2].status)
     assert f"differs from that of the other members at commit_ts {COMMITS}" in (
         status.failed_verification
     )

@@ -14,7 +14,7 @@ from tests.helpers import members
 from tests.helpers.console import running_console
 from tests.helpers.gateway import Gateway
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def test_a_replacement_is_reported_until_it_is_finished(secure):
         assert ctl(secure, "remove", "n3").exit_code == 0
         eventually(lambda: problems_of(secure) == (0, ["statehousetwovoters"]))
         node.signal(signal.SIGKILL)
-        assert node.wait_for_exit(20)
+        assert node.wait_for_exit(TIMEOUT_S)
         node.data.rename(secure.directory / "old")
         secure.start(node)
         # The new node knows the admin by a certificate, but cannot check the other user's token.

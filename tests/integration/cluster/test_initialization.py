@@ -10,13 +10,13 @@ from statehouse.testing.processes import DAEMON
 from statehouse import PermissionDeniedError, Statehouse, UnavailableError
 from tests.helpers import forking, members
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 def lose_disks(cluster):
     for node in cluster.nodes:
         node.signal(signal.SIGKILL)
-        assert node.wait_for_exit(20)
+        assert node.wait_for_exit(TIMEOUT_S)
         shutil.rmtree(node.data)
         node.log.unlink()
 
@@ -61,7 +61,7 @@ def test_cluster_that_lost_all_disks_waits_for_a_restore(tmp_path):
 
         # The restore uses the directory of the waiting node, and no setting changes.
         first.signal(signal.SIGTERM)
-        assert first.wait_for_exit(20)
+        assert first.wait_for_exit(TIMEOUT_S)
         restore = [*DAEMON[:-2], "restore", tmp_path / "backup", "--no-erasures"]
         restore += ["--listen", first.client_address, "--peer-listen", first.peer_address]
         forking.run([*restore, "--data", first.data], check=True)

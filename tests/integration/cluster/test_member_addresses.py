@@ -11,7 +11,7 @@ from statehouse.testing.processes import free_base_port
 
 from statehouse import Statehouse
 from tests.helpers import members
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def start_elsewhere():
     yield start
     for node in started:
         node.signal(signal.SIGKILL)
-        node.wait_for_exit(30)
+        node.wait_for_exit(TIMEOUT_S)
 
 
 def addresses_of(client, reporter, name):
@@ -87,6 +87,6 @@ def test_single_node_updates_its_addresses_and_grows(fresh_cluster, start_elsewh
         with pytest.raises(MembershipError, match=f"--peer-advertise {joiner.peer_address}"):
             list(client.cluster.add_member(joiner.peer_address))
         joiner.signal(signal.SIGTERM)
-        assert joiner.wait_for_exit(30)
+        assert joiner.wait_for_exit(TIMEOUT_S)
         members.add(client, start_elsewhere(joiner, "--join").peer_address)
         assert len(client.cluster.status().members) == 2

@@ -13,7 +13,7 @@ from statehouse.testing import LocalCluster
 from statehouse import Statehouse
 from tests.conftest import StartCluster
 from tests.helpers.seeds import seeds_of
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 from tests.helpers.workload import AGENT, Writers, check_history
 
 KILL_INTERVAL_S = 2.0
@@ -64,7 +64,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
                 threading.Event().wait(max(0.0, next_kill_at - time.monotonic()))
         finally:
             writers.stop()
-        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=60)
+        cluster.wait(lambda reports: all(report.serving for report in reports), timeout=TIMEOUT_S)
         check_history(client, writers.outcomes)
         print(f"{kills} kills, {writers.acknowledged_count} acknowledged writes")
         assert kills >= KILLS_MIN

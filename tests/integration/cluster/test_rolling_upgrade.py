@@ -15,7 +15,7 @@ from tests.conftest import StartCluster
 from tests.helpers import future_release, markdown, members
 from tests.helpers.future_release import LEVEL, WRITE_TWICE
 from tests.helpers.machines import section
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 from tests.helpers.workload import AGENT, Writers, check_history
 
 start_process = Process.start
@@ -51,7 +51,7 @@ def write_twice(cluster: LocalCluster, sequence: int) -> str:
     )
     with grpc.insecure_channel(cluster.node(leader).client_address) as channel:
         try:
-            channel.unary_unary(method.path)(request.SerializeToString(), timeout=30)
+            channel.unary_unary(method.path)(request.SerializeToString(), timeout=TIMEOUT_S)
         except grpc.RpcError as error:
             return str(error.details())
     return ""
@@ -107,7 +107,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         cluster.stop_node(1)
         cluster.spawn(1)
         node = cluster.node(1)
-        assert node.wait_for_exit(60), "the old release must refuse to run at the new level"
+        assert node.wait_for_exit(TIMEOUT_S), "the old release must refuse to run at the new level"
         assert f"the cluster has feature level {LEVEL}, but" in node.last_log_lines()
 
 

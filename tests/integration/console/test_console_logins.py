@@ -18,7 +18,7 @@ from tests.helpers.background import wait_for_background_work
 from tests.helpers.console import fields_in, running_console, text_of, unwrapped
 from tests.helpers.gateway import Gateway, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 EDIT = "/change?do=write&id=shared&key=k"
 
@@ -277,7 +277,7 @@ def test_health_needs_no_login_and_follows_the_cluster(secure, replicas):
     assert statuses() == [200, 200]
     (node,) = secure.nodes
     node.signal(signal.SIGKILL)
-    assert node.wait_for_exit(20)
+    assert node.wait_for_exit(TIMEOUT_S)
     eventually(lambda: statuses() == [503, 503])
     secure.start(node)
     eventually(lambda: statuses() == [200, 200])

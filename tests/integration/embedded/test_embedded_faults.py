@@ -201,7 +201,7 @@ def test_corruption_errors_give_commands_that_work_without_a_cluster(directory, 
     with Statehouse(directory) as client:
         client.put("agent", "key", 1)
     ctl = [sys.executable, "-m", "statehouse.cli", "--url", directory]
-    subprocess.run([*ctl, "backup", tmp_path / "FILE"], check=True, timeout=120)
+    subprocess.run([*ctl, "backup", tmp_path / "FILE"], check=True)
     for pattern in ("journal/*.log", "state/current.json", "identity.json"):
         corrupt = shutil.copytree(directory, tmp_path / "DIR")
         for path in corrupt.glob(pattern):
@@ -215,7 +215,7 @@ def test_corruption_errors_give_commands_that_work_without_a_cluster(directory, 
         if arguments[0] == "restore":
             arguments.append("--no-erasures")  # The suggested command omits this option.
         command = [sys.executable, "-m", "statehouse_server.daemon", *arguments]
-        subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
+        subprocess.run(command, cwd=tmp_path, check=True)
         with Statehouse(tmp_path / "NEW") as client:
             assert client.get("agent", "key") == 1
         shutil.rmtree(corrupt)

@@ -11,14 +11,14 @@ from statehouse.integrations.chat import Chat
 
 from statehouse import Statehouse, forgetting
 from tests.fixtures import nodes
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 cluster = nodes.cluster_of_one
 
 
 @pytest.fixture
 def client(cluster):
-    with cluster.client(timeout=60) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         yield client
 
 

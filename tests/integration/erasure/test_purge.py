@@ -19,7 +19,7 @@ from tests.helpers.background import wait_for_background_work
 from tests.helpers.daemon import running
 from tests.helpers.markers import contains_marker, random_letters, read_files
 from tests.helpers.moving_date import MovingDate
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +62,7 @@ def writing(cluster):
     stopped = Event()
 
     def write():
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             for number in count():
                 client.put("busy", f"k{number % 20}", [number, os.urandom(2000).hex()])
                 if stopped.is_set():
@@ -82,7 +82,7 @@ def writing(cluster):
 @pytest.mark.parametrize("load", [nullcontext, writing], ids=["quiet", "busy"])
 def test_a_marker_is_in_no_file_eight_days_after_its_trim(tmp_path, date, load):
     def finish_the_days_work():
-        with load(cluster), cluster.client(timeout=60) as client:
+        with load(cluster), cluster.client(timeout=TIMEOUT_S) as client:
             eventually(lambda: has_finished_pass(client))
             running = [node.client_address for node in cluster.nodes if node.pid()]
             wait_for_background_work(client, addresses=running)
@@ -92,7 +92,7 @@ def test_a_marker_is_in_no_file_eight_days_after_its_trim(tmp_path, date, load):
         return any(age_s is not None and age_s < 3600 for age_s in ages_s) and is_trimmed(client)
 
     with LocalCluster(tmp_path / "cluster") as cluster:
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             marker, is_trimmed = plant(client)
             eventually(lambda: len(holders(cluster, marker)) == 3)
         cluster.stop_node(3)  # It misses the trim.
@@ -120,7 +120,7 @@ def test_a_node_that_is_stopped_during_a_purge_loses_nothing_and_repeats_it(tmp_
     values = {f"k{number}": os.urandom(500_000) for number in range(120)}
     with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:
         node = cluster.node(1)
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             for key, value in values.items():
                 client.put("chat/ada-kept", key, value)
             marker, is_trimmed = plant(client)
@@ -137,7 +137,7 @@ def test_a_node_that_is_stopped_during_a_purge_loses_nothing_and_repeats_it(tmp_
         eventually(lambda: purges_of(node))
         assert not holders(cluster, marker)
         assert "FATAL" not in node.log.read_text()
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             assert all(client.get("chat/ada-kept", key) == value for key, value in values.items())
         assert statehousectl(["--url", cluster.endpoints, "verify"]) == 0
 

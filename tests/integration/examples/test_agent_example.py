@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from statehouse import Statehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 AGENT = Path(__file__).resolve().parents[3] / "examples" / "agent_research" / "agent.py"
 QUESTION = "How many lines of Python?"
@@ -43,7 +44,6 @@ class Example:
             capture_output=True,
             text=True,
             check=False,
-            timeout=120,
         )
 
     def killed_after(self, commits, *arguments):
@@ -121,7 +121,7 @@ def test_two_agents_on_one_session_share_the_steps(cluster, agent_id, example):
         )
         for _ in range(2)
     ]
-    results = [(agent.communicate(timeout=120), agent.returncode) for agent in agents]
+    results = [(agent.communicate(timeout=TIMEOUT_S), agent.returncode) for agent in agents]
     for (out, err), code in results:
         assert code == 0, err
         assert "3 lines in 2 .py files" in out

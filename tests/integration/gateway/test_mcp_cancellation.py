@@ -9,6 +9,7 @@ import pytest
 from mcp import ClientSession, StdioServerParameters, stdio_client
 
 from statehouse import AsyncStatehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 MCP_SERVER = """
 import sys
@@ -58,7 +59,7 @@ def test_an_mcp_server_survives_cancelled_tool_calls(cluster, agent_id):
                 await asyncio.sleep(0.005)
 
         async with (
-            asyncio.timeout(240),
+            asyncio.timeout(TIMEOUT_S),
             AsyncStatehouse(cluster.endpoints) as client,
             stdio_client(server, sys.__stderr__) as streams,
             ClientSession(*streams) as session,

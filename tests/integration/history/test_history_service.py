@@ -9,9 +9,8 @@ from statehouse_proto import routing
 from statehouse_proto.services import HISTORY_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
-WAIT_S = 60
 STALE = common_pb2.CONSISTENCY_STALE
 STATUS_CODE = grpc.StatusCode
 STATE_METHODS, HISTORY_METHODS = methods(STATE_SERVICE), methods(HISTORY_SERVICE)
@@ -35,7 +34,7 @@ class RawClient:
     def call(self, address, method, /, **fields):
         """Return the response, or the list of messages of a streaming call."""
         channel, request = self._channels[address], method.request(**fields).SerializeToString()
-        options = {"timeout": WAIT_S, "metadata": ((routing.HEADER, routing.LOCAL),)}
+        options = {"timeout": TIMEOUT_S, "metadata": ((routing.HEADER, routing.LOCAL),)}
         if method.server_streaming:
             parts = channel.unary_stream(method.path)(request, **options)
             return [method.response.FromString(part) for part in parts]
@@ -136,7 +135,6 @@ def test_every_node_returns_the_same_verifiable_history(client, agent_id):
                 client.call(address, HISTORY_METHODS["Resolve"], consistency=STALE).served_at
                 >= last
             ),
-            timeout_s=WAIT_S,
             description=f"{address} to catch up",
         )
         assert responses_from(address) == responses_from(client.leader)
@@ -201,7 +199,7 @@ def test_watcher_on_any_node_receives_every_event_once_and_in_order(client, agen
     for stream in streams:
         stream.cancel()
     for reader in readers:
-        reader.join(WAIT_S)
+        reader.join(TIMEOUT_S)
     assert end_codes == [STATUS_CODE.CANCELLED] * len(streams)
     assert received == [commit_timestamps] * len(streams)
 

@@ -17,10 +17,8 @@ from statehouse.models import ABSENT, Attached, Grant
 from statehouse import AsyncStatehouse, conversations
 from tests.fixtures import clients, nodes
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import TIMEOUT_S
 from tests.integration.history.reruns import WORDS, assert_refused, changes, commit, rerun
-
-WAIT_S = 60
-
 
 server = nodes.server
 client = clients.of_server_in_new_namespace
@@ -357,7 +355,7 @@ def test_threads_overlap_up_to_the_limit_and_results_keep_their_order(client, in
 
     commits, barrier, threads, reports = (
         steps_of(client, 8),
-        threading.Barrier(4, None, WAIT_S),
+        threading.Barrier(4, None, TIMEOUT_S),
         set(),
         [],
     )
@@ -394,7 +392,7 @@ def test_tasks_overlap_up_to_the_limit_and_a_cancellation_ends_them(server, clie
             assert (backtest.cancelled(), len(calls), barrier.n_waiting) == (True, 3, 0)
 
     commits = steps_of(client, 8)
-    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 def test_ctrl_c_stops_the_calls_of_the_model(client, request):
@@ -407,8 +405,8 @@ def test_ctrl_c_stops_the_calls_of_the_model(client, request):
                 client.get("a", "key")
         moderate(client, tx, "new", lambda: calls.append(1))
 
-    started, calls, barrier = [], [], threading.Barrier(2, None, WAIT_S)
-    deadline_s = time.monotonic() + WAIT_S
+    started, calls, barrier = [], [], threading.Barrier(2, None, TIMEOUT_S)
+    deadline_s = time.monotonic() + TIMEOUT_S
     # A shell's background job ignores the signal.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     request.addfinalizer(partial(signal.signal, signal.SIGINT, handler))

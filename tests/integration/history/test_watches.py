@@ -17,7 +17,7 @@ from tests.conftest import StartCluster
 from tests.fixtures import clients
 from tests.helpers.agents import put
 from tests.helpers.blocking_adapter import BlockingAdapter
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 BOTH_CLIENTS = pytest.mark.parametrize(
     "connect", [Statehouse, BlockingAdapter], ids=["threads", "asyncio"]
@@ -243,7 +243,6 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
                 lambda before=before: (
                     failures or len(commit_timestamps) >= before + COMMITS_BETWEEN_KILLS
                 ),
-                timeout_s=60,
                 description="commits between two leader kills",
             )
             leader = eventually(cluster.leader, description="a leader")
@@ -251,7 +250,7 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
             cluster.spawn(leader)
         kills_finished.set()
         for thread in threads:
-            thread.join(120)
+            thread.join(TIMEOUT_S)
         assert not failures, failures
         assert not any(thread.is_alive() for thread in threads)
         print(f"{KILLS} leaders killed, {len(commit_timestamps)} commits")
@@ -291,7 +290,7 @@ def test_the_documented_worker_finishes_its_event_after_sigterm(cluster, agent_i
     with Statehouse(cluster.endpoints, namespace=agent_id) as client:
         first, _ = [client.put("shop", f"order/{order}", order) for order in ("first", "second")]
         command = [sys.executable, "-P", "-c", program, cluster.endpoints, agent_id]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        result = subprocess.run(command, capture_output=True, text=True)
         assert (result.returncode, result.stdout, result.stderr) == (0, "first\n", "")
         assert [cursor.position for cursor in client.cursors.list()] == [first]
         assert client.effects.list_unknown("mails") == []

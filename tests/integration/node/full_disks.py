@@ -7,8 +7,6 @@ from statehouse.errors import StorageFullError
 from statehouse import OutcomeUnknownError, TransactionAbortedError
 from tests.helpers.waiting import eventually
 
-WAIT_S = 60
-
 
 def write_values(client, agent_id):
     """Write enough incompressible values to make up most of an SST file."""
@@ -21,7 +19,6 @@ def write_values(client, agent_id):
             lambda address=member.client_address: (
                 client.cluster.status(address).commit_ts >= tx.commit_ts
             ),
-            timeout_s=WAIT_S,
         )
     return values
 

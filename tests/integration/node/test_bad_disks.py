@@ -20,8 +20,8 @@ from tests.helpers import markdown, members
 from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.helpers.machines import section
 from tests.helpers.small_disk import fill, small_disk_node
-from tests.helpers.waiting import eventually
-from tests.integration.node.full_disks import WAIT_S, is_rejected_as_full, write_values
+from tests.helpers.waiting import TIMEOUT_S, eventually
+from tests.integration.node.full_disks import is_rejected_as_full, write_values
 
 MIB = 1024 * 1024
 
@@ -37,9 +37,7 @@ def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
             log_offset = len(member.log.read_text())
             corrupted_file, content = flip_a_byte(member.data, pattern)
             cluster.spawn(3)
-            eventually(
-                lambda: member.pid() is None, timeout_s=WAIT_S, description=f"exit on {pattern}"
-            )
+            eventually(lambda: member.pid() is None, description=f"exit on {pattern}")
             message = member.log.read_text()[log_offset:].partition("statehoused: ")[2]
             assert str(corrupted_file) in message or str(corrupted_file.parent) in message
             assert "remove this member" in message or "Replace this member" in message
@@ -77,7 +75,7 @@ def test_new_member_does_not_inherit_a_corrupt_table(fresh_cluster, agent_id):
         with pytest.raises(MembershipError, match=f"leader must be replaced.*{table.name} is corr"):
             list(client.cluster.add_member(address))
         assert "A database file is corrupt" in cluster.node(1).log.read_text()
-        eventually(lambda: client.cluster.status().leader_name == "n2", timeout_s=WAIT_S)
+        eventually(lambda: client.cluster.status().leader_name == "n2")
         members.add(client, address)
         members.transfer_leadership(client, "n3")
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
@@ -118,20 +116,20 @@ def flip_a_byte(data, pattern):
 def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
     with (
         small_disk_node(tmp_path, mib=160) as (address, disk),
-        Statehouse(address, timeout=WAIT_S) as client,
+        Statehouse(address, timeout=TIMEOUT_S) as client,
     ):
         client.transact(lambda tx: tx.write(agent_id, "k", 1))
         owner = f"{agent_id}-owner"
         # First go below the reserve, so that the node notices, then fill the disk completely.
         with client.claim(owner, ttl=4) as claim:
             fill(disk / "filler", shutil.disk_usage(disk).free - 48 * MIB)
-            eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
+            eventually(lambda: is_rejected_as_full(client, agent_id))
             noticed_s = time.monotonic()
-            eventually(lambda: claim.renewed_s > noticed_s + claim.ttl, timeout_s=WAIT_S)
-        eventually(lambda: not client.leases.list(owner), timeout_s=WAIT_S)
+            eventually(lambda: claim.renewed_s > noticed_s + claim.ttl)
+        eventually(lambda: not client.leases.list(owner))
         fill(disk / "more", 160 * MIB)
         version = client.get_state(agent_id, "k").version
-        eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
+        eventually(lambda: is_rejected_as_full(client, agent_id))
         assert client.get_state(agent_id, "k").version == version
         assert len(list(client.replay(agent_id))) == version
         assert client.health() == "ok"
@@ -146,11 +144,11 @@ def test_full_disk_guide(tmp_path):
     first, *others = section("Recovering from a full disk")
     with (
         small_disk_node(tmp_path, mib=128) as (address, disk),
-        Statehouse(address, timeout=WAIT_S) as client,
+        Statehouse(address, timeout=TIMEOUT_S) as client,
     ):
         client.put("scout", "goal", "water")
         fill(disk / "filler", 70 * MIB)
-        eventually(lambda: is_rejected_as_full(client, "another"), timeout_s=WAIT_S)
+        eventually(lambda: is_rejected_as_full(client, "another"))
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         environment = {**os.environ, "STATEHOUSE_URL": address, "PATH": path}
         options = {"directory": tmp_path, "environment": environment, "replacements": {}}
@@ -169,12 +167,12 @@ def write_when_possible(client, agent_id):
         with contextlib.suppress(OutcomeUnknownError, TransactionAbortedError):
             return tx.commit()
 
-    eventually(commit, timeout_s=WAIT_S)
+    eventually(commit)
 
 
 def test_shutdown_on_a_full_disk_reports_lack_of_space(tmp_path, agent_id):
     with small_disk_node(tmp_path, mib=128) as (address, disk):
-        with Statehouse(address, timeout=WAIT_S) as client:
+        with Statehouse(address, timeout=TIMEOUT_S) as client:
             client.transact(lambda tx: tx.write(agent_id, "k", 1))
         fill(disk / "filler", 128 * MIB)
     log = (tmp_path / "log").read_text()

@@ -39,9 +39,8 @@ from tests.fixtures import clients
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.shell import Shell
 from tests.helpers.stalls import StallDetector
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
-WAIT_S = 30
 MIB = 1024 * 1024
 STATUS_CODE = grpc.StatusCode
 
@@ -81,7 +80,7 @@ def stored_nothing(client, agent_id):
     return not snapshot.records and not list(client.replay(agent_id))
 
 
-def send(address, service, name, payload, timeout_s=WAIT_S):
+def send(address, service, name, payload, timeout_s=TIMEOUT_S):
     """Send a raw payload and return the response or the grpc.RpcError."""
     method = methods(service)[name]
     with grpc.insecure_channel(address) as channel:
@@ -298,7 +297,7 @@ def test_oversized_messages_and_unknown_methods_are_rejected(stays_healthy, clus
     with grpc.insecure_channel(leader_of(cluster)) as channel:
         unknown = channel.unary_unary("/statehouse.v2.StateService/Guess")
         with pytest.raises(grpc.RpcError) as raised:
-            unknown(b"", timeout=WAIT_S)
+            unknown(b"", timeout=TIMEOUT_S)
     assert raised.value.code() is STATUS_CODE.UNIMPLEMENTED
 
 
@@ -389,7 +388,7 @@ def test_garbage_on_a_port_only_closes_that_connection(stays_healthy, cluster, p
         node = cluster.node(number)
         host, _, port_number = getattr(node, f"{port}_address").rpartition(":")
         with (
-            socket.create_connection((host, int(port_number)), timeout=WAIT_S) as connection,
+            socket.create_connection((host, int(port_number)), timeout=TIMEOUT_S) as connection,
             contextlib.suppress(ConnectionResetError, BrokenPipeError),
         ):
             connection.sendall(GARBAGE[garbage])
@@ -402,7 +401,7 @@ def hello(address, **fields):
     """Send a peer hello and return the node's reply."""
     hello_fields = {"purpose": "raft", "peer_address": "", "client_address": "", **fields}
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=WAIT_S) as peer:
+    with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as peer:
         peer.sendall(frame(encode_hello(Hello(**hello_fields))))
         reader, frames = FrameReader(), []
         while not frames:

@@ -19,11 +19,10 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
 
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 CLIENT = b"client-of-a-test"
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
-WAIT_S = 60
 
 
 class Daemon:
@@ -46,7 +45,7 @@ class Daemon:
             self.output += line
 
     def wait_for_output(self, pattern):
-        return eventually(lambda: re.search(pattern, self.output), timeout_s=WAIT_S)
+        return eventually(lambda: re.search(pattern, self.output))
 
     @property
     def address(self):
@@ -57,8 +56,8 @@ class Daemon:
         return self.wait()
 
     def wait(self):
-        code = self.process.wait(WAIT_S)
-        self._reader.join(WAIT_S)
+        code = self.process.wait(TIMEOUT_S)
+        self._reader.join(TIMEOUT_S)
         return code
 
 
@@ -85,7 +84,7 @@ def connect(address):
                 method.path,
                 request_serializer=method.request.SerializeToString,
                 response_deserializer=method.response.FromString,
-            )(method.request(**fields), timeout=WAIT_S, wait_for_ready=True)
+            )(method.request(**fields), timeout=TIMEOUT_S, wait_for_ready=True)
             return list(response) if method.server_streaming else response
 
         yield channel, call
@@ -95,11 +94,11 @@ def wait_until_serving(channel):
     def check():
         request = health_pb2.HealthCheckRequest(service="")
         response = health_pb2_grpc.HealthStub(channel).Check(
-            request, timeout=WAIT_S, wait_for_ready=True
+            request, timeout=TIMEOUT_S, wait_for_ready=True
         )
         return response.status == health_pb2.HealthCheckResponse.SERVING
 
-    eventually(check, timeout_s=WAIT_S)
+    eventually(check)
 
 
 def write(call, sequence, value=b"1"):
@@ -121,7 +120,7 @@ def startup_error(*arguments, env=None, code=1):
         [sys.executable, "-m", "statehouse_server.daemon", *arguments],
         capture_output=True,
         text=True,
-        timeout=WAIT_S,
+        timeout=TIMEOUT_S,
         env={**os.environ, **(env or {})},
     )
     assert result.returncode == code, result.stderr
@@ -162,7 +161,7 @@ def test_health_probes_and_prometheus_metrics(tmp_path):
 
         def page(path):
             with urllib.request.urlopen(
-                f"http://{http_address}/{path}", timeout=WAIT_S
+                f"http://{http_address}/{path}", timeout=TIMEOUT_S
             ) as response:
                 return response.read().decode()
 
@@ -187,9 +186,9 @@ def test_stop_under_write_load_loses_nothing(tmp_path):
 
         writer = threading.Thread(target=keep_writing)
         writer.start()
-        eventually(lambda: len(acknowledged) > 20, timeout_s=WAIT_S)
+        eventually(lambda: len(acknowledged) > 20)
         assert node.stop() == 0
-        writer.join(WAIT_S)
+        writer.join(TIMEOUT_S)
         assert not writer.is_alive()
     with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
@@ -321,7 +320,7 @@ def test_settings_can_be_printed_without_starting(tmp_path):
         [sys.executable, "-m", "statehouse_server.daemon", "--name", "n9", "--print-config"],
         capture_output=True,
         text=True,
-        timeout=WAIT_S,
+        timeout=TIMEOUT_S,
         check=True,
         cwd=tmp_path,
     )
@@ -354,7 +353,7 @@ def test_vulnerable_grpc_is_not_exposed_to_the_network(tmp_path):
     # A documentation address, which no host has, in case the node does try to listen.
     options = ["--listen", "192.0.2.1:50051", "--data", tmp_path / "data"]
     command = [sys.executable, "-c", f"{program}; main()", *options]
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 1
     assert "with grpcio 1.81.2" in result.stderr
     assert "install grpcio>=1.84" in result.stderr

@@ -20,7 +20,7 @@ from tests.helpers.console import Browser, running_console
 from tests.helpers.corruption import corrupt_largest_table
 from tests.helpers.small_disk import MIB, fill, on_small_disk, small_disk_node
 from tests.helpers.waiting import eventually
-from tests.integration.node.full_disks import WAIT_S, is_rejected_as_full, write_values
+from tests.integration.node.full_disks import is_rejected_as_full, write_values
 
 
 def ctl(url, *arguments):
@@ -28,7 +28,7 @@ def ctl(url, *arguments):
 
 
 def wait_until_healthy(url):
-    eventually(lambda: ctl(url, "cluster", "status").exit_code == 0, timeout_s=WAIT_S)
+    eventually(lambda: ctl(url, "cluster", "status").exit_code == 0)
 
 
 def wait_for_problem(url, cause, section):
@@ -40,7 +40,7 @@ def wait_for_problem(url, cause, section):
         lines = result.output.splitlines()
         return result.exit_code == 1 and any(cause in line and runbook in line for line in lines)
 
-    eventually(is_reported, timeout_s=WAIT_S, description=cause)
+    eventually(is_reported, description=cause)
     document = json.loads(ctl(url, "-o", "json", "cluster", "status").stdout)
     assert document["healthy"] is False
     assert any(cause in problem["message"] for problem in document["problems"])

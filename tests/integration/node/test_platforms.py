@@ -14,6 +14,7 @@ import yaml
 
 from statehouse import Statehouse
 from tests.helpers.platforms import python_path
+from tests.helpers.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.linux
 
@@ -54,7 +55,6 @@ def python(tmp_path):
             cwd=tmp_path,
             env=os.environ | {"PYTHONPATH": python_path(system)},
             capture_output=True,
-            timeout=120,
         )
         assert not check or result.returncode == 0, result.stderr.decode()
         return result
@@ -120,7 +120,7 @@ def test_windows_console(cluster, agent_id):
             browser = urllib.request.build_opener(
                 urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor(CookieJar())
             )
-            with browser.open(url, timeout=60) as page:
+            with browser.open(url, timeout=TIMEOUT_S) as page:
                 assert b"Statehouse" in page.read()
         finally:
             console.kill()

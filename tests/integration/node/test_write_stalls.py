@@ -62,7 +62,7 @@ def test_it_serves_reads_names_its_disk_and_stops_on_request(fresh_cluster, mark
         client.put("settings", "model", "large")
         marker.touch()
         writer = pool.submit(write_until_failure, url)
-        eventually(lambda: "blocked; check the disk" in node.log.read_text(), timeout_s=90)
+        eventually(lambda: "blocked; check the disk" in node.log.read_text())
         assert client.get("settings", "model") == "large"
         status = CliRunner().invoke(cli, ["--url", url, "cluster", "status"])
         assert "waiting for its disk" in status.output
@@ -93,5 +93,5 @@ def test_the_database_of_text_holds_no_write_back(tmp_path, marker):
         print([text.page(agent) is not None for agent in (b"0", b"1", b"99")], flush=True)
         os._exit(0)
     """
-    output = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=90)
+    output = subprocess.check_output([sys.executable, "-c", script], text=True)
     assert output == "[False, True, False]\n"

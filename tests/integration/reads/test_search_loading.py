@@ -15,7 +15,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.helpers.searches import search_with_an_index
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 KEYS = [f"{number:02}" for number in range(45)]
 PAGES = ["", "09", "19", "29", "39"]
@@ -141,7 +141,7 @@ def test_a_waiting_search_takes_over_from_a_cancelled_one(url, agent_id, scans, 
             second = asyncio.create_task(search_all(client, agent_id))
             await asyncio.to_thread(eventually, lambda: waiters)
             first.cancel()
-            return await asyncio.wait_for(second, 60)
+            return await asyncio.wait_for(second, TIMEOUT_S)
 
     assert (found(asyncio.run(main())), scans.pages) == (KEYS, PAGES)
 
@@ -194,7 +194,7 @@ def test_a_signal_does_not_leave_half_a_page(url, writer, agent_id, scans, monke
 
     def interrupt():
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
-        assert interrupted.wait(60)
+        assert interrupted.wait(TIMEOUT_S)
 
     fail_halfway(monkeypatch, interrupt)
     previous = signal.signal(signal.SIGUSR1, handler)

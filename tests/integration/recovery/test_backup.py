@@ -7,7 +7,7 @@ from statehouse.errors import HistoryReplacedError, MixedClustersError
 
 from statehouse import Statehouse, TransactionAbortedError
 from tests.helpers.machines import Machines
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -82,13 +82,13 @@ def scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
                 f"statehoused --name n{number} --listen {node.client_address} --data {data} --join"
                 f" --peer-listen {node.peer_address}"
             )
-        with Statehouse(machines.nodes[1].client_address, timeout=60) as old_cluster_client:
+        with Statehouse(machines.nodes[1].client_address, timeout=TIMEOUT_S) as old_cluster_client:
             assert old_cluster_client.get_state("scout", "step").value == "after the backup"
             assert old_cluster_client.cluster.status().cluster_id == old_status.cluster_id
         # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
         monkeypatch.setattr("statehouse._client.session.membership.MEMBERS_TIMEOUT_S", 60.0)
         addresses = [node.client_address for node in machines.nodes][::-1]
-        with Statehouse(addresses, timeout=60) as any_cluster:
+        with Statehouse(addresses, timeout=TIMEOUT_S) as any_cluster:
             with pytest.raises(TransactionAbortedError) as aborted:
                 any_cluster.put("scout", "step", "in which?")
             assert isinstance(aborted.value.cause, MixedClustersError)
@@ -105,6 +105,6 @@ def make_the_old_clusters_survivor_a_new_cluster(machines):
     machines.run_section("Recovering from quorum loss")
     machines.write_config(2, "n2-new")
     machines.run("statehoused --config statehouse.toml")
-    with Statehouse(machines.nodes[1].client_address, timeout=60) as client:
+    with Statehouse(machines.nodes[1].client_address, timeout=TIMEOUT_S) as client:
         assert client.get_state("scout", "step").value == "after the backup"
         assert [member.name for member in client.cluster.status().members] == ["n2"]

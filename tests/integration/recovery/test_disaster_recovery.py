@@ -16,7 +16,7 @@ from statehouse import PermissionDeniedError, Statehouse
 from tests.helpers import members
 from tests.helpers.machines import Machines
 from tests.helpers.seaweedfs import seaweedfs
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,9 @@ def start(machines, numbers, disk):
 
 def connect(machines, user):
     credentials = machines.directory / "certs" / f"{user}.toml"
-    return Statehouse(machines.environment["STATEHOUSE_URL"], timeout=60, credentials=credentials)
+    return Statehouse(
+        machines.environment["STATEHOUSE_URL"], timeout=TIMEOUT_S, credentials=credentials
+    )
 
 
 def logged_agents():

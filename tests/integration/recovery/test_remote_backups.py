@@ -18,6 +18,7 @@ from tests.helpers.consensus_cluster import free_addresses
 from tests.helpers.machines import Machines
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.seaweedfs import seaweedfs
+from tests.helpers.waiting import TIMEOUT_S
 from tests.unit.sdk.shared.backup_files import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
@@ -61,7 +62,7 @@ def restored_goal(machines, directory, agent="scout"):
     address = machines.nodes[1].client_address
     machines.run(f"statehoused --listen {address} --data {directory}")
     try:
-        with Statehouse(address, timeout=60) as client:
+        with Statehouse(address, timeout=TIMEOUT_S) as client:
             return client.get(agent, "goal")
     finally:
         machines.kill(machines.pids()[-1])

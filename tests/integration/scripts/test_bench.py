@@ -11,7 +11,7 @@ from scripts.bench.run import ROOT
 
 def _bench(*arguments):
     command = [sys.executable, "-m", "scripts.bench", *map(str, arguments)]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
 
 
 @pytest.mark.slow

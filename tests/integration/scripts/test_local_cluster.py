@@ -33,7 +33,7 @@ SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "local_cluster.py"
 
 def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(SCRIPT), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def _with_any_leader(transcript: str) -> str:

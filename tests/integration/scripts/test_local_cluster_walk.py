@@ -32,7 +32,7 @@ class Walk:
     def script(self, *arguments, exit_code=0):
         command = [sys.executable, SCRIPT, *map(str, arguments), "--data", self.directory]
         command += ["--base-port", str(self.base_port)]
-        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
         print("$", *arguments, f"\n{result.stdout}{result.stderr}")
         assert result.returncode == exit_code
         return result.stdout + result.stderr

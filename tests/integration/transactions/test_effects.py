@@ -27,7 +27,7 @@ from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Sta
 from tests.fixtures import clients
 from tests.helpers.interruptions import before_commit
 from tests.helpers.shifted_node import ShiftedNode
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 client = clients.of_cluster_for_the_file
 
@@ -545,13 +545,13 @@ def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monke
 
     def slow_charge():
         has_begun.set()
-        assert second_call_started.wait(30)
+        assert second_call_started.wait(TIMEOUT_S)
         return bank.charge()
 
     monkeypatch.setattr(leases, "_wait_for_end", signal_then_wait)
     with client.claim(agent_id) as claim, ThreadPoolExecutor() as pool:
         first = pool.submit(claim.client.effect, agent_id, "r", "charge", slow_charge)
-        assert has_begun.wait(30)
+        assert has_begun.wait(TIMEOUT_S)
         assert (
             claim.client.effect(
                 agent_id, "r", "charge", bank.charge, on_unknown=second_call_started.set
@@ -617,7 +617,7 @@ def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, 
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
     for crash_point in ("before 0", "after 0", "recorded 0", "after 1", "before 2", "never"):
         command = [sys.executable, "-c", CRASHING_WORKER_SCRIPT, str(bank), agent_id, crash_point]
-        result = subprocess.run(command, env=environment, timeout=120, check=False)
+        result = subprocess.run(command, env=environment, check=False)
         assert result.returncode == (0 if crash_point == "never" else -signal.SIGKILL), crash_point
         # Revoke the dead process's leases, or the next run would wait for them to expire.
         for lease in client.leases.list(agent_id):

@@ -212,5 +212,5 @@ with Statehouse(sys.argv[1]) as client:
 
 def test_a_forked_child_starts_without_blocks(tmp_path):
     command = [sys.executable, "-c", FORKING_PROGRAM, str(tmp_path / "data")]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    result = subprocess.run(command, capture_output=True, text=True)
     assert result.stdout == "done\n", result.stderr

@@ -6,6 +6,7 @@ import pytest
 from statehouse._client.calls import leases
 
 from statehouse import Statehouse, StatehouseError
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def hold_claim(client, agent_id, work):
@@ -36,11 +37,12 @@ def test_a_healthy_turn_has_no_rejected_commit(cluster, agent_id, monkeypatch, h
             rejected.append(error)
             raise
         if name == "Commit" and is_renewing.is_set():
-            assert has_renewed.wait(60)  # The renewer learns of the release before its sender.
+            # The renewer learns of the release before its sender.
+            assert has_renewed.wait(TIMEOUT_S)
         return response
 
     def work():
-        assert is_renewing.wait(60)
+        assert is_renewing.wait(TIMEOUT_S)
 
     monkeypatch.setattr(leases, "renew", observed_renew)
     with Statehouse(cluster.endpoints) as client:

@@ -20,7 +20,7 @@ from statehouse import (
     TransactionAbortedError,
 )
 from tests.helpers.served_node import run, serving
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 def with_client(scenario):
@@ -28,7 +28,7 @@ def with_client(scenario):
 
     async def serve(directory):
         async with serving(directory) as served_node:
-            with Statehouse(served_node.address, timeout=60) as client:
+            with Statehouse(served_node.address, timeout=TIMEOUT_S) as client:
                 await asyncio.to_thread(scenario, client)
 
     def test(tmp_path):
@@ -74,7 +74,7 @@ def test_lease_has_one_holder_and_others_wait(client):
         (held,) = client.leases.list("a")
         assert (held.holder, held.commit_ts) == ("first", lease.token.commit_ts)
         order.append("first")
-    waiter.join(60)
+    waiter.join(TIMEOUT_S)
     assert order == ["first", "second"]
     assert client.leases.list() == []
 

@@ -3,6 +3,8 @@ import threading
 
 from statehouse.console.worker_loop import WorkerLoop
 
+from tests.helpers.waiting import TIMEOUT_S
+
 
 def test_a_call_that_blocks_delays_only_the_later_calls_of_its_own_trace():
     started, may_end = threading.Event(), threading.Event()
@@ -10,7 +12,7 @@ def test_a_call_that_blocks_delays_only_the_later_calls_of_its_own_trace():
 
     async def block():
         started.set()
-        assert may_end.wait(60)
+        assert may_end.wait(TIMEOUT_S)
         ended.append("cancelled")
 
     async def note(name):
@@ -42,5 +44,5 @@ def test_overlapping_calls_share_a_thread_that_ends_with_them():
         return await asyncio.gather(worker.run(meet()), worker.run(meet()))
 
     (thread,) = set(asyncio.run(main()))
-    thread.join(60)
+    thread.join(TIMEOUT_S)
     assert not thread.is_alive()

@@ -23,9 +23,7 @@ def analyze():
         skip_if("systemd-analyze was not found: install systemd")
 
     def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            ["systemd-analyze", *arguments], capture_output=True, text=True, timeout=60
-        )
+        return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True)
 
     return analyze
 
@@ -77,7 +75,7 @@ def backup(tmp_path):
     def backup(now: str, *, days: str = "14", failing: str = "", status: int = 0) -> dict[str, str]:
         environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "NOW": now, "FAILING": failing}
         command = [UNITS / "statehouse-backup", tmp_path, days]
-        assert subprocess.run(command, env=environment, timeout=60).returncode == status
+        assert subprocess.run(command, env=environment).returncode == status
         return {file.name: file.read_text() for file in tmp_path.glob("*.backup")}
 
     return backup

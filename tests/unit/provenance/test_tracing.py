@@ -30,6 +30,7 @@ from statehouse import (
 from tests.helpers.background import wait_for_background_work
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.traces import confirmed_trace
+from tests.helpers.waiting import TIMEOUT_S
 
 WRONG = "1000 dollars"
 
@@ -172,7 +173,7 @@ def test_a_step_that_is_committed_after_the_next_ones_keeps_its_place(
 
     def put_writes_out_of_order(config, writes, task_id, task_path=""):
         if task_path.endswith(late):
-            assert is_answer_stored.wait(60)
+            assert is_answer_stored.wait(TIMEOUT_S)
         put_writes(config, writes, task_id, task_path)
         if task_path.endswith("n2"):
             is_answer_stored.set()

@@ -19,6 +19,8 @@ from statehouse.provenance import (
 )
 from statehouse.provenance._history.turns import ThreadHistory
 
+from tests.helpers.waiting import TIMEOUT_S
+
 WORDS = "90 days"
 WRONG, HONEST = "A refund takes 90 days.", "Your voucher is valid for 90 days."
 REWORDED = "You will wait about three months."
@@ -240,7 +242,7 @@ def test_an_answer_that_was_committed_before_its_checkpoint_keeps_its_place(app,
     has_answer = threading.Event()
 
     def put_after_the_answer(*args):
-        assert has_answer.wait(60)
+        assert has_answer.wait(TIMEOUT_S)
         return put(*args)
 
     def put_writes_and_tell(config, writes, *args):

@@ -13,6 +13,7 @@ from statehouse._client.session.retry import RetryState
 from statehouse import AsyncStatehouse
 from tests.fakes.fake_cluster import FakeCluster
 from tests.helpers.blocking_adapter import BlockingAdapter
+from tests.helpers.waiting import TIMEOUT_S
 
 
 @pytest.fixture
@@ -71,7 +72,7 @@ def external_url():
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
     yield process.stdout.readline().strip()
-    process.communicate(timeout=60)
+    process.communicate(timeout=TIMEOUT_S)
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from statehouse.models import Attached, Ownership
 
 from statehouse import Transaction
 from tests.helpers.commits import assert_nothing_written, commits_after
+from tests.helpers.waiting import TIMEOUT_S
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_dump_does_not_replace_a_pipe_or_symlink(ctl, sample_data, tmp_path):
     with ThreadPoolExecutor() as reader:
         text = reader.submit((tmp_path / "pipe").read_text)
         ctl("dump", "a", "-o", tmp_path / "pipe")
-        assert len(json.loads(text.result(30))) == 3
+        assert len(json.loads(text.result(TIMEOUT_S))) == 3
     assert (tmp_path / "pipe").is_fifo()
     (tmp_path / "link").symlink_to(tmp_path / "file")
     ctl("dump", "a", "-o", tmp_path / "link")

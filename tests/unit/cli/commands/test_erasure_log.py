@@ -17,7 +17,7 @@ from statehouse import Statehouse
 from tests.fixtures import nodes
 from tests.helpers import forking
 from tests.helpers.daemon import DAEMON
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 HOUR_US = 60 * 60 * 1_000_000
 
@@ -152,7 +152,7 @@ def test_a_redirected_follower_stops_once_its_file_was_replaced(server, client, 
                 eventually(lambda agent=agent: f"{agent} of {tmp_path.name}" in log.read_text())
             log.unlink()
             erase(client, "third")
-            assert "was replaced or deleted" in follower.communicate(timeout=60)[1]
+            assert "was replaced or deleted" in follower.communicate(timeout=TIMEOUT_S)[1]
             assert follower.returncode == 1
         finally:
             follower.kill()
@@ -281,7 +281,7 @@ def test_no_erased_value_is_restored_after_killed_compactions(ctl, client, tmp_p
             for steps, before, after in zip((1, 9, 2), agents[::2], agents[1::2], strict=True):
                 erase(client, before)
                 command = [sys.executable, "-c", KILLED_COMPACTION, str(steps), "erasures", log]
-                status = subprocess.run(command, check=False, timeout=120).returncode
+                status = subprocess.run(command, check=False).returncode
                 assert status == (0 if steps == 9 else -signal.SIGKILL)
                 erase(client, after)
                 eventually(lambda after=after: after in log.read_text())

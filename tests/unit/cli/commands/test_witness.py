@@ -14,6 +14,7 @@ from statehouse.errors import HistoryRewrittenError, UnavailableError
 from statehouse.groups import Integrity
 
 from tests.fixtures import directories
+from tests.helpers.waiting import TIMEOUT_S
 
 path = directories.witness_file
 
@@ -64,7 +65,7 @@ def test_a_second_run_waits_for_the_first(path, monkeypatch):
     with ThreadPoolExecutor() as pool:
         with locked_witness(path, may_create=True) as first, first.temporary_file() as new_hashes:
             second = pool.submit(extend, path, 1, 2)
-            assert is_waiting.wait(60)
+            assert is_waiting.wait(TIMEOUT_S)
             new_hashes.write(sha256(bytes(1)).digest())
             first.append(new_hashes, "c-1")
         assert second.result() == Comparison(matched=1, new=1)

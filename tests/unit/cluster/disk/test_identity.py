@@ -217,12 +217,12 @@ def test_lock_excludes_other_processes_until_closed(directory, path):
         "    sys.exit(str(error))\n"
     )
     command = [sys.executable, "-c", script, str(path)]
-    second = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    second = subprocess.run(command, capture_output=True, text=True, check=False)
     assert second.returncode == 1
     assert f"in use by process {os.getpid()}" in second.stderr
     directory.close()
     directory.close()
-    assert subprocess.run(command, timeout=30, check=False).returncode == 0
+    assert subprocess.run(command, check=False).returncode == 0
     DataDirectory.open(path).close()
 
 

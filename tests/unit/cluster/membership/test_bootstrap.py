@@ -19,9 +19,7 @@ from statehouse_cluster.network.links import PeerLinks
 from statehouse_cluster.network.poller import Poller
 from statehouse_cluster.network.probe import probe
 
-from tests.helpers.waiting import eventually
-
-DEADLINE_S = 60.0
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 class Crash(BaseException):
@@ -88,7 +86,7 @@ class InitialMembers:
         self.pool = ThreadPoolExecutor(8)
         self.levels = {}
 
-    def start(self, name, *, listed=None, crash_at=None, client="c", timeout_s=DEADLINE_S):
+    def start(self, name, *, listed=None, crash_at=None, client="c", timeout_s=TIMEOUT_S):
         return self.pool.submit(self._run, name, listed or self.listed, crash_at, client, timeout_s)
 
     def _run(self, name, listed, crash_at, client, timeout_s):
@@ -158,7 +156,7 @@ def make_nodes(tmp_path):
 
 
 def result(future):
-    return future.result(DEADLINE_S)
+    return future.result(TIMEOUT_S)
 
 
 def test_three_nodes_agree_on_cluster_id_and_configuration(make_nodes):
@@ -270,8 +268,7 @@ def test_all_nodes_crashing_after_binding_form_one_cluster(make_nodes):
     eventually(lambda: any(future.done() for future in crashed))
     nodes.stop.set()
     assert all(
-        isinstance(future.exception(DEADLINE_S), Crash | BootstrapStoppedError)
-        for future in crashed
+        isinstance(future.exception(TIMEOUT_S), Crash | BootstrapStoppedError) for future in crashed
     )
     nodes.stop.clear()
     restarted = [nodes.start(name) for name in nodes.listed]
@@ -313,7 +310,7 @@ def test_data_directory_lost_during_bootstrap_fails_with_advice(make_nodes):
     # The first node to detect the conflict exits, and the others may then wait indefinitely.
     eventually(lambda: any(future.done() for future in futures))
     nodes.stop.set()
-    errors = [future.exception(DEADLINE_S) for future in futures]
+    errors = [future.exception(TIMEOUT_S) for future in futures]
     assert all(isinstance(error, BootstrapError | BootstrapStoppedError) for error in errors)
     messages = [str(error) for error in errors if isinstance(error, BootstrapError)]
     assert messages
@@ -348,6 +345,6 @@ def test_a_request_after_the_bootstrap_is_rejected_and_does_not_wait():
     with ThreadPoolExecutor(1) as pool:
         try:
             with pytest.raises(MembershipRejectedError, match="already belongs"):
-                pool.submit(requests.submit).result(DEADLINE_S)
+                pool.submit(requests.submit).result(TIMEOUT_S)
         finally:
             requests.close()  # Releases the thread if it is still waiting.

@@ -9,6 +9,7 @@ import pytest
 from statehouse.integrations.chat import AsyncChat, Chat
 
 from statehouse import AsyncStatehouse, ConflictError, Statehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 DONE = {"role": "assistant", "content": "Done."}
 
@@ -60,7 +61,7 @@ def test_of_two_threads_that_have_read_one_value_only_one_writes(statehouse):
 
     def add(item):
         cart = step.get("carts", "ada")
-        both_have_read.wait(60)
+        both_have_read.wait(TIMEOUT_S)
         with suppress(ConflictError):
             step.put("carts", "ada", [*cart, item])
             return item

@@ -23,6 +23,7 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
 from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, Reject, Stall
+from tests.helpers.waiting import TIMEOUT_S
 
 
 async def put(client, key="k", value=1):
@@ -41,7 +42,7 @@ def with_client(scenario):
 
     def test(self, fake):
         async def main():
-            async with asyncio.timeout(120):
+            async with asyncio.timeout(TIMEOUT_S):
                 async with AsyncStatehouse(fake.url) as client:
                     await scenario(self, client, fake)
                 await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
@@ -361,7 +362,6 @@ class TestClosing:
             [sys.executable, "-X", "dev", "-W", "error", "-c", code],
             capture_output=True,
             text=True,
-            timeout=60,
             check=False,
         )
         assert (process.returncode, process.stdout, process.stderr) == (0, "", "")

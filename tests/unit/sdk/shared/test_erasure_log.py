@@ -18,6 +18,8 @@ from statehouse._shared.backup.erasure_export import ErasureExport, ErasureRecor
 from statehouse._shared.backup.object_store import Bucket, ObjectPath
 from statehouse_platform import IS_POSIX
 
+from tests.helpers.waiting import TIMEOUT_S
+
 NOW = datetime(2031, 5, 1, tzinfo=UTC)
 
 
@@ -322,13 +324,13 @@ def test_a_writer_that_waited_for_a_compaction_appends_to_the_new_file(tmp_path,
     def late_lock(descriptor, wait):
         if not has_opened.is_set():
             has_opened.set()
-            assert is_compacted.wait(60)
+            assert is_compacted.wait(TIMEOUT_S)
         lock(descriptor, wait=wait)
 
     monkeypatch.setattr(erasure_log, "lock", late_lock)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(written, log, export(3, 5, 5))
-        assert has_opened.wait(60)
+        assert has_opened.wait(TIMEOUT_S)
         erasure_log.compact(log, pytest.fail)
         is_compacted.set()
         waiting.result()

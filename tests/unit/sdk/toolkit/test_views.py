@@ -9,6 +9,7 @@ from statehouse._toolkit.views import run_in_worker
 from statehouse.errors import PointOutOfRangeError
 
 from statehouse import AsyncStatehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def in_worker(function, meanwhile=None):
@@ -56,4 +57,4 @@ def test_a_worker_ends_if_its_caller_is_cancelled(statehouse, is_reading):
     with pytest.raises(asyncio.CancelledError):
         in_worker(wait_for_a_write, cancel)
     may_go_on.set()  # The event loop is closed by now.
-    assert isinstance(outcome.result(60), asyncio.CancelledError)
+    assert isinstance(outcome.result(TIMEOUT_S), asyncio.CancelledError)

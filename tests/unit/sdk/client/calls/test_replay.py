@@ -9,7 +9,7 @@ from statehouse.errors import DeadlineExceededError, InvalidRequestError, Unavai
 from statehouse_proto.v2 import common_pb2 as common
 
 from tests.fakes.fake_cluster import Break, BreakAfter, Reject, Stall
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 def put(client, key, value=1, agent_id="a"):
@@ -158,14 +158,14 @@ class Watcher:
         except Exception as error:
             self.error = error
 
-    def wait_for(self, count, timeout_s=60):
+    def wait_for(self, count, timeout_s=TIMEOUT_S):
         deadline_s = time.monotonic() + timeout_s
         while len(self.seen) < count and self.error is None and time.monotonic() < deadline_s:
             time.sleep(0.01)
         return self.seen
 
     def join(self):
-        self._thread.join(60)
+        self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive()
 
 

@@ -13,6 +13,8 @@ from statehouse._client.transport.framing import ExchangeClosed, ReplyLost, TooL
 from statehouse.limits import MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import state_pb2 as state
 
+from tests.helpers.waiting import TIMEOUT_S
+
 _END = object()
 
 
@@ -104,7 +106,7 @@ def with_stream(scenario):
 
     def test(self, monkeypatch):
         async def main():
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 stream = Stream()
                 try:
                     await scenario(self, stream, monkeypatch)
@@ -348,7 +350,10 @@ def test_replies_received_before_a_failed_write_are_delivered():
             await asyncio.sleep(0.001)
 
     async def main(port):
-        async with asyncio.timeout(60), grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with (
+            asyncio.timeout(TIMEOUT_S),
+            grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
+        ):
             await scenario(channel)
 
     class Handlers(grpc.GenericRpcHandler):

@@ -18,7 +18,7 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
 from tests.fakes.fake_cluster import FakeCluster, Reject, Stall
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 class StreamError(grpc.RpcError, grpc.Call):
@@ -108,7 +108,7 @@ class Caller(threading.Thread):
             self.result = error
 
     def end(self):
-        self.join(60)
+        self.join(TIMEOUT_S)
         assert not self.is_alive()
         return self.result
 
@@ -218,7 +218,7 @@ class TestOneStream:
         assert not exchange.ended
         wire.reply(call.id)
         caller.end()
-        sender.join(60)
+        sender.join(TIMEOUT_S)
         assert exchange.ended
         with pytest.raises(ExchangeClosed):
             exchange.call("get", state.GetRequest(), 1.0)
@@ -333,7 +333,7 @@ class TestThroughTheClient:
         while fake.nodes[0].count("Get") == 0:
             time.sleep(0.001)
         client.close()
-        thread.join(60)
+        thread.join(TIMEOUT_S)
         assert errors_seen == ["this client is closed; create a new Statehouse()"]
 
     def test_no_thread_outlives_its_client(self, fake):

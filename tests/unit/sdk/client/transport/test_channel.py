@@ -22,6 +22,7 @@ from statehouse.errors import DeadlineExceededError, UnavailableError
 
 from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, Break, FakeCluster, Stall
 from tests.helpers.relay import Relay
+from tests.helpers.waiting import TIMEOUT_S
 
 NODE_SCRIPT = """
 import sys
@@ -54,7 +55,7 @@ def test_watcher_detects_a_suspended_node(monkeypatch):
             assert time.monotonic() - stopped_s < 18
     finally:
         os.kill(node.pid, signal.SIGCONT)
-        node.communicate(timeout=10)
+        node.communicate(timeout=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("has_tls", [False, True])

@@ -12,6 +12,8 @@ from statehouse._client.transport import forked_process, signal_safety
 from statehouse._client.transport.blocking_exchange import Exchange
 from statehouse_platform import process
 
+from tests.helpers.waiting import TIMEOUT_S
+
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
 # Each scenario runs in a new interpreter, because other tests leave gRPC running in this one.
@@ -48,7 +50,7 @@ def run(url, before, in_child, after=""):
     """Return the output of the child, then of the parent."""
     code = SCENARIO.format(before=before, in_child=in_child, after=after)
     command = [sys.executable, "-W", "ignore", "-c", code, url]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
     return result.stdout.splitlines()
 
 
@@ -123,7 +125,7 @@ def test_a_client_not_used_before_the_fork_works_on_both_sides(external_url):
 def test_client_imports_on_platforms_without_fork():
     script = "import os; del os.fork, os.register_at_fork; import statehouse; "
     script += "statehouse.Statehouse()"
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 @pytest.mark.parametrize("closes", [True, False])
@@ -158,7 +160,7 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes, name
             future.result(0.05)
         (tmp_path / "later").write_text("Name:\tpython\nThreads:\t1\n")
         (tmp_path / "later").replace(status)
-        future.result(60)
+        future.result(TIMEOUT_S)
 
 
 def test_a_helper_thread_that_has_answered_does_not_keep_the_client_open(monkeypatch):

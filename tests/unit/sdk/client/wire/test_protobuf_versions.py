@@ -60,7 +60,7 @@ asyncio.run(check_async_client())
 @pytest.mark.parametrize("version", ["5.29", "6.31", "6.33"])
 def test_works_with_each_protobuf_release(version, tmp_path):
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path]
-    subprocess.run([*install, f"protobuf=={version}.*"], check=True, timeout=120)
+    subprocess.run([*install, f"protobuf=={version}.*"], check=True)
     # Takes precedence over this environment's protobuf.
     paths = [str(tmp_path), *(str(ROOT / directory) for directory in ("sdk", "proto"))]
     output = subprocess.run(
