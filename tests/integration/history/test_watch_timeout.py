@@ -13,9 +13,9 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 
 
 @pytest.fixture(scope="module", params=["cluster", "directory"])
-def url(request, tmp_path_factory):
+def url(request, cluster, tmp_path_factory):
     if request.param == "cluster":
-        return request.getfixturevalue("cluster").endpoints
+        return cluster.endpoints
     return str(tmp_path_factory.mktemp("watch") / "data")
 
 

@@ -29,7 +29,7 @@ class Result:
         return self.out.splitlines()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_server():
     with Server() as server:
         yield server
