@@ -42,6 +42,8 @@ def _import_all(modules):
 
 def _inherited(pid, environment):
     """Return what a fork keeps from the preloader, and so must be the same for the launcher."""
+    # Commands and nodes both set this themselves, and a command passes it on to its embedded node.
+    environment = {b"GRPC_VERBOSITY": b"ERROR", **environment}
     with open(f"/proc/{pid}/limits") as limits, open(f"/proc/{pid}/status") as status:
         rights = [line for line in status if line.startswith(("Uid", "Gid", "CapEff", "Tracer"))]
         return (

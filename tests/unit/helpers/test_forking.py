@@ -53,6 +53,10 @@ def test_node_of_the_testing_package_is_forked():
         assert psutil.Process(server._process.pid).cmdline()[-1] == ""
 
 
+def test_program_with_the_environment_of_a_command_is_forked():
+    assert is_forked(env={"GRPC_VERBOSITY": "ERROR"} | dict(os.environ))
+
+
 def test_program_with_another_python_path_is_executed(tmp_path):
     assert not is_forked(env=os.environ | {"PYTHONPATH": str(tmp_path)})
 
