@@ -19,6 +19,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
 
+from tests.helpers import forking
 from tests.helpers.waiting import TIMEOUT_S, eventually
 
 CLIENT = b"client-of-a-test"
@@ -29,7 +30,7 @@ class Daemon:
     """A running daemon and its output so far."""
 
     def __init__(self, *arguments, env=None):
-        self.process = subprocess.Popen(
+        self.process = forking.start(
             [sys.executable, "-m", "statehouse_server.daemon", *arguments],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -131,6 +132,7 @@ def startup_error(*arguments, env=None, code=1):
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.cold_start
 def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal, request):
     # Under nohup, the node would inherit an ignored SIGHUP, and keep ignoring it.
     inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -152,6 +154,7 @@ def test_acknowledged_writes_survive_sigkill(tmp_path):
             node.stop(signal.SIGKILL)
 
 
+@pytest.mark.cold_start
 def test_health_probes_and_prometheus_metrics(tmp_path):
     options = (*loopback_flags(tmp_path), "--http-listen", "127.0.0.1:0")
     with daemon(*options) as node, connect(node.address) as (channel, call):
@@ -198,6 +201,7 @@ def test_stop_under_write_load_loses_nothing(tmp_path):
         assert stored == set(range(1, len(stored) + 1))
 
 
+@pytest.mark.cold_start
 def test_in_memory_node_leaves_no_files(tmp_path):
     env = {"STATEHOUSE_USE_MEMORY": "1", "TMPDIR": str(tmp_path)}
     with (
@@ -236,6 +240,7 @@ def test_node_waits_for_its_client_port_to_become_free(tmp_path):
         node.process.stdout.close()
 
 
+@pytest.mark.cold_start
 def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
@@ -339,6 +344,7 @@ def test_all_services_share_one_port(tmp_path):
         assert node.stop() == 0
 
 
+@pytest.mark.cold_start
 def test_log_lines_can_be_json(tmp_path):
     with daemon(*loopback_flags(tmp_path), "--log-format", "json") as node:
         node.wait_for_output('"now": "serving"')
