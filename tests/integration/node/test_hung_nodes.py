@@ -149,9 +149,9 @@ def input_series(metrics):
 
 def assert_promtool_passes(file):
     skip_if("" if shutil.which("promtool") else "promtool, of Prometheus, is not installed")
-    result = subprocess.run(
-        ["promtool", "test", "rules", file], capture_output=True, text=True, check=False
-    )
+    environment = os.environ | {"GOGC": "800"}  # Its heap is small, so it would collect often.
+    command = ["promtool", "test", "rules", file]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
