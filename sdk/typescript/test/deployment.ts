@@ -3,7 +3,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { Statehouse } from "../src/index.js";
-import { PYTHON } from "./processes.js";
+import { PYTHON, startCommand } from "./processes.js";
 
 /** For each line of input, waits for the exit of the process that it names, and heals. */
 const CLUSTER = `
@@ -41,8 +41,7 @@ export interface Kill {
   nth: number;
 }
 
-function startPython(args: string[], env = process.env) {
-  const child = spawn(PYTHON, ["-P", ...args], { env, stdio: ["pipe", "pipe", "inherit"] });
+function listenTo(child: ReturnType<typeof startCommand>) {
   const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
   const receive = async () => {
     const line = await lines.next();
@@ -57,8 +56,10 @@ export class Deployment {
   /** The cluster's addresses and its leader, as of the last `heal`. */
   cluster = { url: "", pid: 0, term: 0 };
   readonly #token = crypto.randomUUID();
-  readonly #controller = startPython(["-c", CLUSTER]);
-  readonly #gateways: (ReturnType<typeof startPython> & { url?: string })[] = [];
+  readonly #controller = listenTo(
+    spawn(PYTHON, ["-P", "-c", CLUSTER], { stdio: ["pipe", "pipe", "inherit"] }),
+  );
+  readonly #gateways: (ReturnType<typeof listenTo> & { url?: string })[] = [];
   #killedPid = 0;
   #planned: Kill | undefined;
 
@@ -89,10 +90,9 @@ export class Deployment {
 
   async #healGateway(index: number): Promise<void> {
     if (this.#gateways[index]?.child.killed === false) return;
-    const command = ["-m", "statehouse.cli", "--url", this.cluster.url, "-o", "json"];
+    const command = ["--url", this.cluster.url, "-o", "json"];
     const serve = ["serve", "--listen", "127.0.0.1:0", "--exit-with-parent"];
-    const env = { ...process.env, STATEHOUSE_SERVE_TOKEN: this.#token };
-    const gateway = startPython([...command, ...serve], env);
+    const gateway = listenTo(startCommand([...command, ...serve], this.#token));
     this.#gateways[index] = gateway;
     Object.assign(gateway, await gateway.receive());
   }

@@ -129,6 +129,12 @@ test("a program that loads both builds can mix their errors and clients", async 
   expect((await run(process.execPath, ["both.js"], { cwd: project })).stdout).toBe("mixed\n");
 });
 
+/** Compile a file of the project. That checks the package's types, but not TypeScript's own. */
+function compile(file: string, module: string) {
+  const options = ["--strict", "--skipDefaultLibCheck", "--target", "es2022", "--module", module];
+  return run(join(PACKAGE, "node_modules/.bin/tsc"), [...options, file], { cwd: project });
+}
+
 test("it installs nothing else, and its types need neither Node's nor LangGraph's", async () => {
   const installed = readdirSync(join(project, "node_modules"));
   expect(installed.filter((name) => !name.startsWith("."))).toEqual(["@statehouse"]);
@@ -140,16 +146,14 @@ test("it installs nothing else, and its types need neither Node's nor LangGraph'
     const value: number | undefined = await client.get<number>("node", "k");
     console.log(value);`,
   );
-  const options = ["--strict", "--target", "es2022", "--module", "nodenext", "main.ts"];
-  await run(join(PACKAGE, "node_modules/.bin/tsc"), options, { cwd: project });
+  await compile("main.ts", "nodenext");
   expect((await run(process.execPath, ["main.js"], { cwd: project })).stdout).toBe("1\n");
 });
 
 test("a CommonJS project finds its types and can require it", async () => {
   const code = `import { Statehouse } from "@statehouse/client"; console.log(Statehouse.name);`;
   writeFileSync(join(project, "old.cts"), code);
-  const options = ["--strict", "--target", "es2022", "--module", "commonjs", "old.cts"];
-  await run(join(PACKAGE, "node_modules/.bin/tsc"), options, { cwd: project });
+  await compile("old.cts", "commonjs");
   expect((await run(process.execPath, ["old.cjs"], { cwd: project })).stdout).toBe("Statehouse\n");
 });
 

@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
@@ -26,14 +27,39 @@ export async function python(code: string, ...args: string[]): Promise<string> {
   return (await run(PYTHON, ["-P", "-c", code, ...args])).stdout;
 }
 
+/**
+ * Start tests/helpers/forking, which spares later gateways and their nodes most of their imports.
+ * Returns a function that stops it.
+ */
+export async function startPreloaders() {
+  const child = spawn(PYTHON, ["-m", "tests.helpers.forking"], {
+    cwd: ROOT,
+    stdio: ["pipe", "pipe", "inherit"],
+  });
+  const exited = once(child, "exit");
+  const line = await createInterface({ input: child.stdout })[Symbol.asyncIterator]().next();
+  if (line.done) throw new Error("the preloaders did not start; see their error above");
+  process.env.FORKING_PYTHON = line.value;
+  return async () => {
+    child.stdin.end();
+    await exited;
+  };
+}
+
+/** Start `statehousectl`. It is forked, as is the node of a data directory that it opens. */
+export function startCommand(args: string[], token: string) {
+  const forkingPython = process.env.FORKING_PYTHON!;
+  return spawn(forkingPython, ["-P", "-m", "statehouse.cli", ...args], {
+    env: { ...process.env, STATEHOUSE_PYTHON: forkingPython, STATEHOUSE_SERVE_TOKEN: token },
+    stdio: ["pipe", "pipe", "inherit"],
+  });
+}
+
 /** Start `statehousectl serve --console` on a data directory: by default a new, temporary one. */
 export async function startGateway(given?: string, token: string = crypto.randomUUID()) {
   const directory = given ?? temporaryDirectory();
   const serve = ["serve", "--listen", "127.0.0.1:0", "--console", "--exit-with-parent"];
-  const child = spawn(PYTHON, ["-P", "-m", "statehouse.cli", "--url", directory, ...serve], {
-    env: { ...process.env, STATEHOUSE_SERVE_TOKEN: token },
-    stdio: ["pipe", "pipe", "inherit"],
-  });
+  const child = startCommand(["--url", directory, ...serve], token);
   const exited = once(child, "exit");
   const consoleUrl = await new Promise<string>((resolve, reject) => {
     let output = "";

@@ -1,6 +1,6 @@
-/** Starts the gateway that all test files share. */
+/** Starts the preloaders and the gateway that all test files share. */
 import type { TestProject } from "vitest/node";
-import { startGateway } from "./processes.js";
+import { startGateway, startPreloaders } from "./processes.js";
 
 declare module "vitest" {
   interface ProvidedContext {
@@ -9,7 +9,8 @@ declare module "vitest" {
 }
 
 export default async function setup(project: TestProject) {
+  const stopPreloaders = await startPreloaders();
   const { url, token, directory, consoleUrl, stop } = await startGateway();
   project.provide("gateway", { url, token, directory, consoleUrl });
-  return stop;
+  return () => stop().finally(stopPreloaders);
 }
