@@ -11,6 +11,14 @@ RELEASE: Final = "0.17.0"
 RELEASE_COMMIT: Final = "4ba68dff4"
 
 
+def release_name(version: str) -> str:
+    """Return what to call a checkout whose `__version__` is this.
+
+    `RELEASE` is set only after its commit, so a checkout with that version is a later one.
+    """
+    return f"code after {version}" if version == RELEASE else version
+
+
 def environment(checkout: Path = ROOT) -> dict[str, str]:
     """Return an environment that imports this benchmark, but the Statehouse of `checkout`."""
     parts = ("", "sdk", "cluster", "statehouse")

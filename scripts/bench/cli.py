@@ -90,7 +90,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     option = parser.add_argument
     option("--quick", action="store_true", help="one short round with little data")
-    option("--rounds", type=int, help="samples of each system (default: 3 to 12)")
+    option("--rounds", type=int, help="samples of each system (default: 3 to 20)")
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
     option(

@@ -12,6 +12,7 @@ from typing import Final
 
 import psutil
 
+from scripts.bench.checkout import release_name
 from scripts.bench.results import BUSY, MACHINE_STATE, RELEASE
 from scripts.bench.run import ROOT
 from scripts.bench.timing import elapsed_ms, percentile
@@ -31,7 +32,7 @@ def describe(directory: Path) -> dict[str, str]:
     is_busy = all(psutil.cpu_percent(IDLE_PROBE_S) > BUSY_PERCENT for _ in range(IDLE_PROBES))
     return {
         "Date": time.strftime("%Y-%m-%d", time.gmtime()),
-        RELEASE: __version__,
+        RELEASE: release_name(__version__),
         "Statehouse": f"commit {git('rev-parse', '--short=8', 'HEAD') or 'unknown'}",
         "CPUs": f"{os.cpu_count()} x {_cpu_model()}",
         "Memory": f"{psutil.virtual_memory().total / 2**30:.0f} GiB",

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from scripts.bench import excerpts, sizing, tables
-from scripts.bench.results import RELEASE, Report
+from scripts.bench import excerpts, headlines, sizing, tables
+from scripts.bench.results import Report
 
 BLOCK: Final = re.compile(r"(<!-- results: ([\w ]+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
-MACHINE: Final = (RELEASE, "CPUs", "PostgreSQL")
+MACHINE: Final = ("CPUs", "PostgreSQL")
 """What the performance page shows of the saved environments."""
 
 
@@ -50,6 +50,8 @@ def update(root: Path) -> None:
 
 _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
     "environment": partial(tables.environment, labels=MACHINE),
+    "headlines": headlines.readme,
+    "beyond_the_pool": headlines.beyond_the_pool,
     "sizing": sizing.figures,
     "follower_reads": sizing.follower_reads,
     "both_settings": sizing.both_settings,

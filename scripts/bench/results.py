@@ -109,6 +109,13 @@ class Report:
         is_busy = self.environment.get(MACHINE_STATE) == BUSY
         return "from a busy machine" if is_busy and not is_exact else ""
 
+    def find(self, pattern: str) -> list[Row]:
+        """Return the rows whose whole names match. Raises LookupError if there is none."""
+        rows = [row for row in self.rows if re.fullmatch(pattern, row.name)]
+        if not rows:
+            raise LookupError(f"the saved results have no row named {pattern!r}")
+        return rows
+
     def save(self, file: Path) -> None:
         """Write the report as JSON."""
         file.parent.mkdir(parents=True, exist_ok=True)

@@ -17,6 +17,8 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 PEERS: Final = ("etcd", "etcd-newer", "postgresql", "postgresql-quorum")
 """The servers that `--peers` selects from."""
 DEFAULT_ROUNDS: Final = 3
+HEADLINE_ROUNDS: Final = 20
+"""For the README's figures and the comparison with etcd. A median of three does not repeat."""
 QUICK_FRACTION: Final = 0.25
 SATURATED_PERCENT: Final = 92
 
@@ -28,6 +30,16 @@ Samples = dict[str, list[float]]
 def log(message: str) -> None:
     """Show progress."""
     print(f"bench: {message}", file=sys.stderr, flush=True)
+
+
+def _order(systems: list[str], round_number: int) -> list[str]:
+    """Return the order of a round. Each system goes first in turn, and then the order reverses.
+
+    Otherwise the work that one system defers would always fall into the same other one's sample.
+    """
+    cycle, first = divmod(round_number, len(systems))
+    order = systems[first:] + systems[:first]
+    return order[::-1] if cycle % 2 else order
 
 
 class Run:
@@ -66,6 +78,7 @@ class Run:
         *,
         at_full_load: bool = False,
         rounds_max: int | None = None,
+        warm_up: bool = False,
     ) -> dict[str, Samples]:
         """Sample every system once per round, so that machine noise affects all of them alike.
 
@@ -73,6 +86,7 @@ class Run:
             samplers: For each system, a function that measures it and returns values by metric.
             at_full_load: Whether the load may use all CPUs, as that of callers who never pause.
             rounds_max: Fewer rounds than the section's, for samples that take long.
+            warm_up: Whether to take one sample of each system first, and discard it.
 
         Returns:
             The samples by metric, with the systems in the order of `samplers`.
@@ -81,10 +95,11 @@ class Run:
             SaturatedError: Otherwise, if the machine had no CPU time to spare during a sample.
         """
         metrics: dict[str, Samples] = defaultdict(lambda: {system: [] for system in samplers})
-        systems = list(samplers)
+        if warm_up:
+            for sample in samplers.values():
+                sample()
         for number in range(min(self.rounds, rounds_max or self.rounds)):
-            first = number % len(systems)
-            for system in systems[first:] + systems[:first]:
+            for system in _order(list(samplers), number):
                 psutil.cpu_percent()
                 for metric, value in samplers[system]().items():
                     metrics[metric][system].append(value)

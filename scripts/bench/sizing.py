@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final
 
 from scripts.bench import excerpts, tables
-from scripts.bench.results import Report, Row
+from scripts.bench.results import Report
 
 _TURN_INTERVAL_S: Final = 20
 _BUSY_PERCENT: Final = 85
@@ -28,7 +28,7 @@ def follower_reads(reports: Mapping[str, Report]) -> str:
     """Return a table of what reads on followers save and cost."""
     if (report := reports.get("follower_reads")) is None:
         return "Not measured."
-    table = tables.ratios(_rows(report, r"CPU time per turn, \d+ at once: .*|A single turn.*"))
+    table = tables.ratios(report.find(r"CPU time per turn, \d+ at once: .*|A single turn.*"))
     return f"{table}\n\n{excerpts.sources({'follower_reads': report})}"
 
 
@@ -53,11 +53,14 @@ def both_settings(reports: Mapping[str, Report]) -> str:
 
 
 def _capacity(report: Report) -> str:
-    capacity = _value(report, "Recorded turns, saturated: throughput")
+    [rates] = report.find("Recorded turns, saturated: throughput")
+    capacity = median(rates.values)
+    latency_s = _value(report, "Recorded turns, saturated: latency, p50") / 1000
     conversations = _rounded(capacity / 2 * _TURN_INTERVAL_S)
     return (
-        f"Three nodes served up to **{capacity:.0f} turns per second** of a bot with a tool, "
-        "summaries and memories, counting only its database calls. "
+        f"Three nodes served up to **{capacity:.0f} turns per second**{_range(rates.values)} of a "
+        "bot with a tool, summaries and memories, counting only its database calls, "
+        f"which then took {latency_s:.1f} s per turn. "
         f"{_limit(report, 'Recorded turns, saturated')} "
         f"Half of that leaves room for peaks, and is **{conversations} active conversations** "
         f"that each take a turn every {_TURN_INTERVAL_S} s."
@@ -83,13 +86,13 @@ def _limit(report: Report, title: str) -> str:
 
 
 def _watches(report: Report) -> str:
-    [row] = _rows(report, ".* idle watches: CPU of the busiest node")
+    [row] = report.find(".* idle watches: CPU of the busiest node")
     watches, percent = row.name.partition(":")[0], median(row.values)
     return f"With **{watches}**, the busiest of three nodes uses {percent:.0f}% of a core."
 
 
 def _bytes(report: Report) -> str:
-    [row] = _rows(report, r"Chat of \d+ turns: storage per node")
+    [row] = report.find(r"Chat of \d+ turns: storage per node")
     turn_kb = median(row.values) * 1000 / int(row.name.split()[2])
     return (
         f"A chat turn with two short messages stores **{turn_kb:.1f} kB** before compression and "
@@ -97,16 +100,15 @@ def _bytes(report: Report) -> str:
     )
 
 
-def _rows(report: Report, pattern: str) -> list[Row]:
-    rows = [row for row in report.rows if re.fullmatch(pattern, row.name)]
-    if not rows:
-        raise LookupError(f"the saved results have no row named {pattern!r}")
-    return rows
-
-
 def _value(report: Report, name: str) -> float:
-    [row] = _rows(report, re.escape(name))
+    [row] = report.find(re.escape(name))
     return median(row.values)
+
+
+def _range(values: list[float]) -> str:
+    if not tables.is_unsteady(values, ""):
+        return ""
+    return f" ({min(values):.0f}{tables.RANGE_DASH}{max(values):.0f})"
 
 
 def _rounded(value: float) -> str:

@@ -10,14 +10,15 @@ from typing import Final
 
 from scripts.bench.results import STATEHOUSE, Report, Row, Target
 
-_RATIO_TOLERANCE: Final = 0.1
-"""How far a ratio may be from the quotient of the values beside it, before it needs its range."""
+_STEADY_FACTOR_MAX: Final = 4 / 3
+"""If the highest round exceeds the lowest by more, the median does not stand alone."""
+RANGE_DASH: Final = "\N{EN DASH}"
 
 
 def section(report: Report) -> str:
     """Return the tables of a section. Consecutive rows with the same columns share one."""
     tables = [
-        _table(["", *columns], [_cells(row) for row in rows])
+        table(["", *columns], [_cells(row) for row in rows])
         for columns, rows in groupby(report.rows, lambda row: list(row.samples))
     ]
     if any(row.target for row in report.rows):
@@ -53,19 +54,32 @@ def ratios(rows: Sequence[Row]) -> str:
 
 
 def grid(rows: Sequence[Row]) -> str:
-    """Return a table of rows named "case: measurement", with a column for each case."""
-    title, cases = _split_shared_title([row.name.partition(": ")[0] for row in rows])
-    lines: dict[str, dict[str, str]] = {}
-    for case, row in zip(cases, rows, strict=True):
-        measurement = row.name.partition(": ")[2]
-        lines.setdefault(measurement, {title: measurement})[case] = _value(row)
+    """Return a table of rows named "case: measurement", with a column for each case.
+
+    If the rows are compared with another column, a cell also has the ratio to it.
+    """
+    cases_title, cases = _split_shared_title([row.name.partition(": ")[0] for row in rows])
+    names_title, names = _split_shared_title([row.name.partition(": ")[2] for row in rows])
+    others = [] if rows[0].totals else list(rows[0].samples)[1:]
+    legends = [f"With the ratio to {column}" for column in others]
+    title = ". ".join(filter(None, [cases_title, names_title, *legends]))
+    lines = {name: {title: name} | dict.fromkeys(cases, "") for name in names}
+    for case, name, row in zip(cases, names, rows, strict=True):
+        figures = [_value(row), *(_ratio(row, column, with_range=False) for column in others)]
+        lines[name][case] = ", ".join(figures)
     return _sparse_table(list(lines.values()))
+
+
+def is_unsteady(values: Sequence[float], unit: str) -> bool:
+    """Return whether rounds differ by more than a third, or are ratios on both sides of 1."""
+    low, high = min(values), max(values)
+    return high > low * _STEADY_FACTOR_MAX or (unit == "x" and low < 1 < high)
 
 
 def targets(rows: Iterable[Row]) -> str:
     """Return a table of the rows that have targets."""
     lines = [_target_cells(row, row.target) for row in rows if row.target]
-    return _table(["", "Target", "Measured", "Result"], lines)
+    return table(["", "Target", "Measured", "Result"], lines)
 
 
 def environment(reports: Mapping[str, Report], labels: Container[str] | None = None) -> str:
@@ -80,7 +94,7 @@ def environment(reports: Mapping[str, Report], labels: Container[str] | None = N
         for label, values in sections.items()
         for value, names in values.items()
     ]
-    return _table(["", "Value"], lines)
+    return table(["", "Value"], lines)
 
 
 def _cells(row: Row) -> list[str]:
@@ -95,9 +109,9 @@ def _cells(row: Row) -> list[str]:
 
 
 def _value(row: Row) -> str:
-    """Format the subject's median, or a count over all seeds."""
+    """Format the subject's rounds, or a count over all seeds."""
     if not row.totals:
-        return _quantity(median(row.values), row.unit)
+        return _figure(row.values, row.unit)
     count, total = sum(map(sum, row.samples.values())), sum(row.totals.values())
     return _number(count / total) if row.is_mean else f"{count:,} of {total:,}"
 
@@ -107,22 +121,15 @@ def _comparison(row: Row, column: str, *, with_range: bool) -> str:
     value = _quantity(median(row.samples[column]), row.unit)
     if not all(row.samples[column]):
         return value
-    return f"{value}, {_ratio(row, column, with_range=with_range or _is_surprising(row, column))}"
+    return f"{value}, {_ratio(row, column, with_range=with_range)}"
 
 
 def _ratio(row: Row, column: str, *, with_range: bool) -> str:
     """Format the subject's ratio to a column, which is bold if it is a loss."""
     by_round = row.ratios(column)
-    ratio = _spread(by_round, "x") if with_range else _quantity(median(by_round), "x")
+    ratio = _spread(by_round, "x") if with_range else _figure(by_round, "x")
     is_loss = column in row.peers and not row.reaches(by_round, 1)
     return f"**{ratio}**" if is_loss else ratio
-
-
-def _is_surprising(row: Row, column: str) -> bool:
-    """Return whether the rounds vary so much that the medians seem to contradict their ratio."""
-    ratio, quotient = median(row.ratios(column)), median(row.values) / median(row.samples[column])
-    is_reversed = (ratio > 1) != (quotient > 1)
-    return is_reversed or not math.isclose(ratio, quotient, rel_tol=_RATIO_TOLERANCE)
 
 
 def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:
@@ -153,10 +160,15 @@ def _result(row: Row, target: Target) -> str:
     return "met" if row.reaches(values, target.bound) else "**missed**"
 
 
+def _figure(values: Sequence[float], unit: str) -> str:
+    """Format the median, with the range if the rounds are unsteady."""
+    return _spread(values, unit) if is_unsteady(values, unit) else _quantity(median(values), unit)
+
+
 def _spread(values: Sequence[float], unit: str) -> str:
     """Format the median, with the range unless it is empty."""
     low, high = _number(min(values)), _number(max(values))
-    return _quantity(median(values), unit) + ("" if low == high else f" ({low} to {high})")
+    return _quantity(median(values), unit) + ("" if low == high else f" ({low}{RANGE_DASH}{high})")
 
 
 def _quantity(value: float, unit: str) -> str:
@@ -175,10 +187,11 @@ def _number(value: float) -> str:
 def _sparse_table(lines: list[dict[str, str]]) -> str:
     """Return a table of lines that have their cells by heading, and may lack some."""
     header = list(dict.fromkeys(heading for line in lines for heading in line))
-    return _table(header, [[line.get(heading, "") for heading in header] for line in lines])
+    return table(header, [[line.get(heading, "") for heading in header] for line in lines])
 
 
-def _table(header: list[str], lines: list[list[str]]) -> str:
+def table(header: list[str], lines: list[list[str]]) -> str:
+    """Return a Markdown table with aligned columns."""
     widths = [max(3, *map(len, column)) for column in zip(header, *lines, strict=True)]
     rule = ["-" * width for width in widths]
     return "\n".join(

@@ -35,6 +35,9 @@ _NOTES_TABLE: Final = """
 create table notes (key text primary key, value jsonb,
   words tsvector generated always as (to_tsvector('english', value->>'text')) stored)
 """
+_PUT_NOTE: Final = """
+insert into notes values (%s, %s) on conflict (key) do update set value = excluded.value
+"""
 _NOTES_QUERY: Final = """
 select key, value, ts_rank(words, query) as score from notes, to_tsquery('english', %s) query
 where words @@ query order by score desc limit 10
@@ -122,7 +125,7 @@ class Application:
     def _put_notes(self, notes: dict[str, Any]) -> None:
         if not self._is_ours:
             rows = [(key, json.dumps(value)) for key, value in notes.items()]
-            self._store.conn.cursor().executemany("insert into notes values (%s, %s)", rows)
+            self._store.conn.cursor().executemany(_PUT_NOTE, rows)
             return
         with self._client.begin_transaction() as transaction:
             for key, value in notes.items():

@@ -14,11 +14,12 @@ from scripts.bench import workers
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.key_value import failover
 from scripts.bench.results import STATEHOUSE, Row
-from scripts.bench.run import Run
+from scripts.bench.run import HEADLINE_ROUNDS, Run
 from scripts.bench.servers import start_peers, start_statehouse
 from scripts.bench.servers.raft import RaftCluster
 from scripts.bench.workers import Load
 
+ROUNDS: Final = HEADLINE_ROUNDS
 MEDIAN_S_MAX, WORST_S_MAX = 2.0, 4.0
 FAILURES: Final = {"crashes": signal.SIGKILL, "hangs": signal.SIGSTOP}
 

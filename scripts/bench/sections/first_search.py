@@ -1,7 +1,8 @@
 """A new worker's filters, searches and queries, as CPU time of the worker and of one server.
 
 Each is measured with its rows in the node's pool of pages, on a node that has just started, and on
-one without a pool. The targets that are relative to 0.16.0 need `--release` with its commit.
+one without a pool. Those of large agents are also measured once a new node has filled its pool in
+the background. The targets that are relative to 0.16.0 need `--release` with its commit.
 """
 
 import random
@@ -10,15 +11,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
+from statehouse_server.storage.integrity.large_agents import SMALL_AGENT_WRITES_MAX
+
+from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.searches import application
 from scripts.bench.machine import cpu_clock
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import Run, log
+from scripts.bench.run import HEADLINE_ROUNDS, Run, log
 from scripts.bench.sections import age
 from scripts.bench.sections.age import System
 from scripts.bench.servers import POSTGRESQL
 
-ROUNDS: Final = 5
+ROUNDS: Final = HEADLINE_ROUNDS
+"""Only for the first of `CALLS`, in the pool."""
+POOLED_ROUNDS: Final = 5
 SLOW_ROUNDS: Final = 3
 """For the samples without the rows in the pool."""
 LOOP: Final = "Statehouse, reading every claim"
@@ -28,13 +34,17 @@ CALLS_BEFORE_REPEAT: Final = 3
 """After the first. A client of 0.16.0 builds its index at its fourth semantic search."""
 PAUSE_S: Final = 0.001
 """Lets the server finish a call."""
+VERIFIED: Final = "Large agent verified"
+FILLED: Final = "Page pool filled"
+"""A node logs the first for each large agent, and then this."""
+FILL_TIMEOUT_S: Final = 300
 SIZES: Final = {
     "chunks": (20_000, 500),
     "memories": (1000, 100),
     "items": (10_000, 500),
     "users": (1000, 120),
     "files": (3000, 150),
-    "notes": (10_000, 1000),
+    "notes": (10_000, 5100),
     "claims": (10_000, 500),
 }
 """The number of records in each set of data, and in a quick run."""
@@ -52,6 +62,8 @@ class Call(NamedTuple):
     bound_after_write: float | None = None
     is_repeated: bool = False
     """Whether it also has a row for a worker that repeats it on a node without a pool."""
+    writes: int = 1
+    """How many records are replaced before the call that `bound_after_write` is for."""
 
 
 CALLS: Final = (
@@ -63,7 +75,7 @@ CALLS: Final = (
     Call("users", "a search of all", "newest_of_all_users", 2.5),
     Call("users", "`list_namespaces`", "list_namespaces", 4),
     Call("files", "deepagents' `ls`", "ls", 1.6),
-    Call("notes", "a keyword search", "keywords", 4, is_repeated=True),
+    Call("notes", "a keyword search", "keywords", 4, 12, is_repeated=True, writes=10),
 )
 QUERIES: Final = (
     ("a page of `query`", "query", "loop"),
@@ -110,24 +122,46 @@ def _sample(system: System, data: str, method: str, repeat: bool = False) -> dic
 
 
 def _sample_after_write(system: System, call: Call, size: int) -> dict[str, float]:
-    number = random.randrange(size)
     system.load.call("connect", call.data)
-    system.load.call("add", number, number + 1)
+    for number in random.sample(range(size), call.writes):
+        system.load.call("add", number, number + 1)
     return _sample(system, call.data, call.method)
 
 
-def _restart(system: System) -> None:
-    """Empty a node's pool. PostgreSQL keeps running, and keeps its buffers."""
-    if system.server.endpoint()["system"] == "statehouse":
-        system.server.restart()
-        system.load.call("connect", "warm_up")
-        system.load.call("timed", "warm_up")
-        age.settle({STATEHOUSE: system})
+def _is_node(system: System) -> bool:
+    return system.server.endpoint()["system"] == "statehouse"
 
 
-def _sample_after_restart(system: System, calls: Iterable[Call]) -> dict[str, float]:
-    _restart(system)
+def _restart(node: System) -> None:
+    """Empty a node's pool, and let it load its code for searches."""
+    node.server.restart()
+    node.load.call("connect", "warm_up")
+    node.load.call("timed", "warm_up")
+
+
+def _restart_and_wait_for_the_fill(node: System) -> None:
+    fills = node.server.count_in_logs(FILLED)
+    _restart(node)
+    node.server.wait_for_log(FILLED, fills + 1, FILL_TIMEOUT_S)
+    age.settle({STATEHOUSE: node})
+
+
+def _sample_after_the_fill(system: System, calls: Iterable[Call]) -> dict[str, float]:
+    if _is_node(system):
+        _restart_and_wait_for_the_fill(system)
     return {call.method: _sample(system, call.data, call.method)["first"] for call in calls}
+
+
+def _sample_after_restart(system: System, data: str, method: str) -> dict[str, float]:
+    """Call a new node before it can fill its pool. PostgreSQL keeps running, with its buffers."""
+    if not _is_node(system):
+        return _sample(system, data, method)
+    verified = system.server.count_in_logs(VERIFIED)
+    _restart(system)
+    system.load.call("connect", data)
+    if system.server.count_in_logs(VERIFIED) > verified:
+        raise BenchmarkError("the node may have begun to fill its pool; use an idle machine")
+    return {"first": _time_ms(system, method)}
 
 
 def _warm(systems: Systems, data: str, method: str) -> None:
@@ -147,37 +181,53 @@ def _in_the_pool(run: Run, systems: Systems) -> Iterator[Row]:
             name: partial(_sample, system, call.data, call.method)
             for name, system in systems.items()
         }
-        samples = run.paired(samplers, at_full_load=True)
+        rounds_max = None if call == CALLS[0] else POOLED_ROUNDS
+        samples = run.paired(samplers, at_full_load=True, rounds_max=rounds_max)
         yield Row(title, "ms", samples["first"], Target(call.bound, POSTGRESQL))
         if call.bound_after_write:
             samplers = {
                 name: partial(_sample_after_write, system, call, _size(run, call.data))
                 for name, system in systems.items()
             }
-            samples = run.paired(samplers, at_full_load=True)
+            samples = run.paired(samplers, at_full_load=True, rounds_max=POOLED_ROUNDS)
             target = Target(call.bound_after_write, POSTGRESQL)
-            yield Row(f"{title}, after a write", "ms", samples["first"], target)
+            writes = "a write" if call.writes == 1 else f"{call.writes} writes"
+            yield Row(f"{title}, after {writes}", "ms", samples["first"], target)
+
+
+def _after_the_fill(run: Run, systems: Systems) -> Iterator[Row]:
+    """The first calls that a follower gets when it becomes the leader."""
+    log("after the fill in the background")
+    # The fill leaves out small agents, and earlier releases have none.
+    calls = [call for call in CALLS if _size(run, call.data) > SMALL_AGENT_WRITES_MAX]
+    columns = [name for name in (STATEHOUSE, POSTGRESQL) if name in systems]
+    # A call warms the pool for the other call of the same data, so that one needs another restart.
+    last_of_their_data = list({call.data: call for call in calls}.values())
+    others = [call for call in calls if call not in last_of_their_data]
+    samples = {}
+    for group in filter(None, (last_of_their_data, others)):
+        samplers = {name: partial(_sample_after_the_fill, systems[name], group) for name in columns}
+        samples |= run.paired(samplers, at_full_load=True, rounds_max=SLOW_ROUNDS)
+    for call in calls:
+        yield Row(f"{_title(run, call)}, after the fill", "ms", samples[call.method])
 
 
 def _with_an_empty_pool(run: Run, systems: Systems) -> Iterator[Row]:
     log("with an empty pool")
-    samples = {}
-    # A call fills the pool for the other call of the same data, so that one needs another restart.
-    last_of_their_data = list({call.data: call for call in CALLS}.values())
-    for calls in (last_of_their_data, [call for call in CALLS if call not in last_of_their_data]):
-        samplers = {
-            name: partial(_sample_after_restart, system, calls) for name, system in systems.items()
-        }
-        samples |= run.paired(samplers, at_full_load=True, rounds_max=SLOW_ROUNDS)
     for call in CALLS:
-        yield Row(f"{_title(run, call)}, empty pool", "ms", samples[call.method], NOT_SLOWER)
+        samplers = {
+            name: partial(_sample_after_restart, system, call.data, call.method)
+            for name, system in systems.items()
+        }
+        samples = run.paired(samplers, at_full_load=True, rounds_max=SLOW_ROUNDS)
+        yield Row(f"{_title(run, call)}, empty pool", "ms", samples["first"], NOT_SLOWER)
 
 
 def _without_a_pool(run: Run, systems: Systems) -> Iterator[Row]:
     log("without a pool")
     node = systems[STATEHOUSE].server
     node.variables = {**node.variables, "STATEHOUSE_PAGE_POOL_MIB": "0"}
-    _restart(systems[STATEHOUSE])
+    _restart_and_wait_for_the_fill(systems[STATEHOUSE])
     for call in CALLS:
         age.call_all(systems, "connect", call.data)
         age.call_all(systems, "timed", call.method)
@@ -197,11 +247,6 @@ def _queries(run: Run, system: System) -> Iterator[Row]:
     _fill(run, systems, "claims")
     system.load.call("pay_claims")
     title = f"{_size(run, 'claims'):,} claims"
-
-    def sample_after_restart(method: str) -> dict[str, float]:
-        _restart(system)
-        return _sample(system, "claims", method)
-
     for name, query, loop in QUERIES:
         _warm(systems, "claims", query)
         _warm(systems, "claims", loop)
@@ -209,12 +254,12 @@ def _queries(run: Run, system: System) -> Iterator[Row]:
         samplers = {
             column: partial(_sample, system, "claims", method) for column, method in methods.items()
         }
-        samples = run.paired(samplers, at_full_load=True)
+        samples = run.paired(samplers, at_full_load=True, rounds_max=POOLED_ROUNDS)
         yield Row(f"{title}: {name}", "ms", samples["first"], Target(0.1, LOOP))
     name, query, loop = QUERIES[0]
     samplers = {
-        STATEHOUSE: partial(sample_after_restart, query),
-        LOOP: partial(sample_after_restart, loop),
+        STATEHOUSE: partial(_sample_after_restart, system, "claims", query),
+        LOOP: partial(_sample_after_restart, system, "claims", loop),
     }
     samples = run.paired(samplers, at_full_load=True, rounds_max=SLOW_ROUNDS)
     yield Row(f"{title}: {name}, empty pool", "ms", samples["first"], Target(1.3, LOOP))
@@ -227,6 +272,7 @@ def measure(run: Run) -> Iterator[Row]:
             _fill(run, systems, data)
         age.settle(systems)
         yield from _in_the_pool(run, systems)
+        yield from _after_the_fill(run, systems)
         yield from _with_an_empty_pool(run, systems)
         yield from _without_a_pool(run, systems)
     with age.started(run, {STATEHOUSE: releases[STATEHOUSE]}, load=application) as systems:

@@ -17,12 +17,14 @@ from scripts.bench.loads.recorded_turns import recorded_turns
 from scripts.bench.loads.support_agent import TURNS_PER_SUMMARY, support_agents
 from scripts.bench.machine import cpu_clock
 from scripts.bench.results import STATEHOUSE, Row
-from scripts.bench.run import Run, Samples, log
+from scripts.bench.run import DEFAULT_ROUNDS, HEADLINE_ROUNDS, Run, Samples, log
 from scripts.bench.servers import start_peers, start_statehouse
 from scripts.bench.servers.base import Server
 from scripts.bench.timing import percentile
 from scripts.bench.workers import Load
 
+ROUNDS: Final = HEADLINE_ROUNDS
+"""Only for the whole application's rate with the default durability."""
 SAMPLE_S: Final = 4.0
 CONVERSATIONS: Final = 96
 RECORDED_TURNS: Final = 64
@@ -99,7 +101,7 @@ def _recorded(run: Run) -> Iterator[Row]:
             load.call("prepare", reserve)
             return _sample(load, cluster, run.seconds(SAMPLE_S), *arguments)
 
-        return run.paired({STATEHOUSE: sample}, at_full_load=True)
+        return run.paired({STATEHOUSE: sample}, at_full_load=True, rounds_max=DEFAULT_ROUNDS)
 
     log("saturating the cluster")
     saturated = measure_with("saturate")
@@ -139,13 +141,14 @@ def _application(run: Run) -> Iterator[Row]:
         log(f"the whole application{mention}")
         title = f"Whole application{mention}"
         samplers = {name: partial(_sample_alone, loads[name], durability) for name in servers}
-        alone = run.paired(samplers, at_full_load=True)
+        alone = run.paired(samplers, at_full_load=True, rounds_max=DEFAULT_ROUNDS)
         yield Row(f"{title}: a turn, one at a time", "ms", alone["turn_ms"])
         arguments = run.seconds(SAMPLE_S), "saturate", durability
         samplers = {
             name: partial(_sample, loads[name], servers[name], *arguments) for name in loads
         }
-        saturated = run.paired(samplers, at_full_load=True)
+        rounds_max = None if durability == "async" else DEFAULT_ROUNDS
+        saturated = run.paired(samplers, at_full_load=True, rounds_max=rounds_max)
         throughput = _throughput(saturated, processes * threads)
         yield Row(f"{title}: saturated", "turns/s", throughput, higher_is_better=True)
         for name in servers:

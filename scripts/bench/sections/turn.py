@@ -8,14 +8,15 @@ from typing import Final
 from scripts.bench import workers
 from scripts.bench.loads.support_agent import support_agents
 from scripts.bench.results import STATEHOUSE, Row
-from scripts.bench.run import Run, Samples, log
+from scripts.bench.run import HEADLINE_ROUNDS, Run, Samples, log
 from scripts.bench.servers import network, slow_disk, start_peers, start_statehouse
 from scripts.bench.servers.base import Server
 from scripts.bench.workers import Load
 
 THREADS: Final = 14
 """A multiple of the turns between two summaries, so that every sample has as many of those."""
-ROUNDS: Final = 6
+ROUNDS: Final = HEADLINE_ROUNDS
+DELAYED_ROUNDS: Final = 6
 
 
 def sample_support(load: Load, server: Server) -> dict[str, float]:
@@ -47,7 +48,8 @@ def _support_turns(run: Run, cluster: Server) -> dict[str, Samples]:
     log("filling the threads")
     workers.call_all(loads.values(), "prepare")
     samplers = {name: partial(sample_support, loads[name], servers[name]) for name in servers}
-    return run.paired(samplers, at_full_load=True)
+    rounds_max = DELAYED_ROUNDS if cluster.is_distant else None
+    return run.paired(samplers, at_full_load=True, rounds_max=rounds_max)
 
 
 def measure(run: Run) -> Iterator[Row]:

@@ -92,6 +92,10 @@ class Server(ABC):
         self._wait_for(lambda: all(log.read_text().count(text) >= count for log in logs), timeout_s)
         return [line for log in logs for line in log.read_text().splitlines() if text in line]
 
+    def count_in_logs(self, text: str) -> int:
+        """Return how often the nodes have logged a text, also before a restart."""
+        return sum(self._log(number).read_text().count(text) for number in self._processes)
+
     @property
     def pids(self) -> list[int]:
         """The main process of each node."""

@@ -3,11 +3,12 @@
 import pytest
 
 from scripts.bench import sizing
-from scripts.bench.results import Report, Row
+from scripts.bench.results import RELEASE, Report, Row
 
 
 def report(values):
-    return Report([Row.single(name, "", value) for name, value in values.items()], {}, 1, False)
+    rows = [Row.single(name, "", value) for name, value in values.items()]
+    return Report(rows, {RELEASE: "0.1.0"}, 1, False)
 
 
 def saturation(leader=70, machine=99, client=20):
@@ -16,7 +17,10 @@ def saturation(leader=70, machine=99, client=20):
         "machine, of all its cores": machine,
         "busiest client process": client,
     }
-    values = {"Recorded turns, saturated: throughput": 41}
+    values = {
+        "Recorded turns, saturated: throughput": 41,
+        "Recorded turns, saturated: latency, p50": 2480,
+    }
     values |= {f"Recorded turns, saturated: {name}": percent for name, percent in cpu_use.items()}
     return {"saturation": report(values)}
 
@@ -32,7 +36,12 @@ def test_figures_are_derived_from_the_results():
     for figure in ("uses 11% of", "7.5 kB"):
         assert figure in text
     throughput = text.splitlines()[0]
-    for figure in ("**41 turns per second**", "**410 active", "`scripts/bench.py saturation`"):
+    for figure in (
+        "**41 turns per second**",
+        "2.5 s per turn",
+        "**410 active",
+        "`scripts/bench.py saturation`",
+    ):
         assert figure in throughput
 
 
@@ -59,7 +68,7 @@ def test_the_factor_of_both_settings_is_paired_within_each_round():
     samples = {"Both settings": [5, 10, 2], "Only exit": [6, 12, 8], "Neither": [10, 30, 8]}
     followers = Row("A single turn", "ms", {"Reads on followers": [7], "Reads on the leader": [10]})
     rows = [followers, Row("Combined", "ms", samples)]
-    reports = {"follower_reads": Report(rows, {"Date": "2027-01-01"}, 3, False)}
+    reports = {"follower_reads": Report(rows, {RELEASE: "0.1.0"}, 3, False)}
     text = sizing.both_settings(reports)
     for figure in ("**a factor of 3.0** (2.0 to 4.0", "alone by 1.7"):
         assert figure in text
