@@ -272,6 +272,7 @@ def measure(run: Run) -> Iterator[Row]:
             _fill(run, systems, data)
         age.settle(systems)
         yield from _in_the_pool(run, systems)
+        age.settle(systems)  # Or PostgreSQL would still pay for those writes.
         yield from _after_the_fill(run, systems)
         yield from _with_an_empty_pool(run, systems)
         yield from _without_a_pool(run, systems)
