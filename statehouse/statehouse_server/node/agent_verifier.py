@@ -21,12 +21,19 @@ from statehouse_server.storage.table_rows import CorruptBlockError
 _log = Log("storage")
 
 _POLL_S: Final = 1.0
-_SEARCH_INTERVAL_S: Final = 3600.0
-"""The pause between two searches for agents that have become large."""
+_SEARCH_REST_FACTOR: Final = 1000
+_SEARCH_REST_S_MIN: Final = 10.0
+_SEARCH_REST_S_MAX: Final = 3600.0
+"""The search for agents that have become large passes every agent. So the pause after it grows with
+its CPU time, between these bounds."""
 
 
 class _StartOverError(Exception):
     """A snapshot has replaced what was being verified, or it is not safe to read on."""
+
+
+def _rest_s(work_s: float) -> float:
+    return min(max(work_s * _SEARCH_REST_FACTOR, _SEARCH_REST_S_MIN), _SEARCH_REST_S_MAX)
 
 
 class AgentVerifier:
@@ -63,21 +70,24 @@ class AgentVerifier:
         while True:
             await self._pause(_POLL_S)
             await self._check_queued()
-            if time.monotonic() >= next_search_s:
-                searched_through = await self._search(changed_after=searched_through)
-                next_search_s = time.monotonic() + _SEARCH_INTERVAL_S
+            commit_ts = self._store.head.commit_ts
+            if commit_ts > searched_through and time.monotonic() >= next_search_s:
+                work_s = await self._search(changed_after=searched_through)
+                searched_through, next_search_s = commit_ts, time.monotonic() + _rest_s(work_s)
             await filler.fill_if_due()
 
-    async def _search(self, changed_after: int) -> int:
-        """Check the large agents with a later commit. Returns the commit_ts that this covers."""
-        commit_ts = self._store.head.commit_ts
+    async def _search(self, changed_after: int) -> float:
+        """Check the large agents with a later commit. Returns the CPU time of finding them."""
+        work_s = 0.0
         agent_key: bytes | None = b""
         while agent_key is not None:
+            started_s = time.thread_time()
             with self._store.view() as view:
                 agent_key = view.large_agents.examine_next(agent_key, changed_after)
+            work_s += time.thread_time() - started_s
             await self._check_queued()
             await self._share_time()
-        return commit_ts
+        return work_s
 
     async def _check_queued(self) -> None:
         while (agent := self._agents.next_unchecked()) is not None:

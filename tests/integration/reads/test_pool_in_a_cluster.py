@@ -84,6 +84,9 @@ def test_queries_and_dumps_agree_with_scans_on_every_leader(tmp_path, pool_mib):
                                 change(admin, random, points)
                         points.append(admin.head().commit_ts)
                         compare(admin, limited, random.choice([points[-1], *points[-3:]]))
+                cluster.restart(cluster.nodes[0], "tokens")  # Kills the leader.
+                compare(admin, limited, admin.head().commit_ts)
+                compare(admin, limited, points[-1])
             finally:
                 stop.set()
             writer.result()

@@ -68,7 +68,7 @@ def is_verified(store):
 
 
 def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch):
-    monkeypatch.setattr(agent_verifier, "_SEARCH_INTERVAL_S", 0.0)
+    monkeypatch.setattr(agent_verifier, "_SEARCH_REST_S_MAX", 0.0)
     examined = []
     is_large = large_agents.is_large
     monkeypatch.setattr(
@@ -87,6 +87,11 @@ def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch
         assert examined == ["0-small", "a", "a"], "a search skips the agents that have not changed"
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("work_s", "rest_s"), [(0.0001, 10), (0.2, 200), (60, 3600)])
+def test_a_small_store_is_searched_often_and_a_large_one_at_least_hourly(work_s, rest_s):
+    assert agent_verifier._rest_s(work_s) == rest_s
 
 
 def test_nothing_is_read_while_a_file_is_known_to_be_corrupt(store):

@@ -1,6 +1,7 @@
 """The pool's only limit is its size, and it knows its size."""
 
 import tracemalloc
+from contextlib import closing
 
 import pytest
 from statehouse_server.core.keys import latest_key
@@ -8,7 +9,7 @@ from statehouse_server.core.pages import AgentScan, Column, Scope
 
 from tests.helpers.work import lines_executed
 from tests.oracle.writing import delete, write
-from tests.unit.storage.page_support import paged_store
+from tests.unit.storage.page_support import PagedStore, paged_store
 
 store = pytest.fixture(paged_store, name="store")
 
@@ -109,3 +110,21 @@ def test_what_a_lagging_search_derives_serves_the_next_one(store):
     with store.view() as view:
         assert search(view) == [[b"2"] + [b"1"] * 48]
     assert len(derived) == 51
+
+
+def test_no_page_from_before_a_snapshot_is_served_after_it(store, tmp_path_factory):
+    scope, directory = Scope("default", "a"), tmp_path_factory.mktemp("leader")
+    with closing(PagedStore(directory)) as leader:
+        for each in (store, leader):
+            each.write(*(write(f"k{number:03}") for number in range(600)))
+        leader.write(write("k000", b"2"), delete("k599"))
+        leader.store.copy(directory / "snapshot")
+        expected = leader.read(scope)
+    with store.view() as earlier:
+        paused = earlier.page_reader(earlier.commit_ts).spans(AgentScan(scope))
+        assert next(filter(None, paused)).is_pooled
+        store.store.install(directory / "snapshot")
+        assert store.read(Scope("default", "other")) == []
+        assert list(filter(None, paused)), "it offers the old pages that are left"
+    assert store.read(scope) == expected
+    assert (len(expected), expected[0].value) == (599, b"2")
