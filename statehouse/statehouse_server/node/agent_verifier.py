@@ -65,7 +65,7 @@ class AgentVerifier:
                 continue
 
     async def _verify_database(self) -> None:
-        searched_through, next_search_s = 0, -math.inf
+        searched_through, next_search_s = -1, -math.inf
         filler = PoolFiller(self._store, self._share_time)
         while True:
             await self._pause(_POLL_S)

@@ -15,6 +15,7 @@ from statehouse_server.storage.integrity import large_agents
 from statehouse import AsyncStatehouse
 from tests.helpers.corruption import flip_bit
 from tests.helpers.served_node import serving
+from tests.helpers.waiting import TIMEOUT_S
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import Writer, write
 
@@ -26,6 +27,8 @@ GENERATIONS = ((agent_key(*NAMES), 0),)
 def low_limits(monkeypatch):
     monkeypatch.setattr(large_agents, "SMALL_AGENT_WRITES_MAX", 20)
     monkeypatch.setattr(agent_verifier, "_POLL_S", 0.001)
+    # A test alters an agent before its check, which a second search would start.
+    monkeypatch.setattr(agent_verifier, "_SEARCH_REST_S_MIN", 3600.0)
 
 
 @pytest.fixture
@@ -41,7 +44,7 @@ def grow(store):
 
 
 async def until(condition):
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.001)
 
@@ -90,7 +93,8 @@ def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch
 
 
 @pytest.mark.parametrize(("work_s", "rest_s"), [(0.0001, 10), (0.2, 200), (60, 3600)])
-def test_a_small_store_is_searched_often_and_a_large_one_at_least_hourly(work_s, rest_s):
+def test_a_small_store_is_searched_often_and_a_large_one_hourly(monkeypatch, work_s, rest_s):
+    monkeypatch.undo()
     assert agent_verifier._rest_s(work_s) == rest_s
 
 

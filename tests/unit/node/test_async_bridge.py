@@ -15,6 +15,8 @@ from statehouse_server.node.async_bridge import (
 )
 from statehouse_server.node.monitoring.counters import Counts, Histogram
 
+from tests.helpers.waiting import TIMEOUT_S
+
 
 def test_a_waiter_whose_condition_holds_does_not_wait():
     async def scenario():
@@ -34,12 +36,12 @@ def test_notification_from_another_thread_wakes_every_waiter():
         await asyncio.sleep(0)
         reached = 1
         threading.Thread(target=notifier.notify).start()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.wait(waiters[:2])
         assert not waiters[2].done()
         reached = 2
         notifier.notify()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await waiters[2]
 
     asyncio.run(scenario())
@@ -110,7 +112,7 @@ def test_machine_notifies_after_apply_and_install():
 
 def run(scenario):
     async def bounded():
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await scenario()
 
     asyncio.run(bounded())
@@ -220,7 +222,7 @@ def test_a_wait_for_earlier_commits_does_not_wait_for_later_ones():
         await asyncio.sleep(0)
         assert not any(wait.done() for wait in waits)
         commits.end([(first, None)])
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*waits)
 
     asyncio.run(scenario())

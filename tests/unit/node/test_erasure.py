@@ -21,7 +21,7 @@ from statehouse_server.storage.compaction import CompactionError, NotEnoughSpace
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
 
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 from tests.oracle.writing import START_US, Writer, system_operation, write
 
 
@@ -334,7 +334,7 @@ def _start_erasure_worker(store, node_dir, erase_log):
 
 
 async def _wait_until_purged(store, faults):
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT_S):
         while store.erased_through < store.head.erased[0] and not faults:
             await asyncio.sleep(0.01)
     assert not faults

@@ -12,6 +12,7 @@ from statehouse_server.node.erasure import ErasureWorker
 from statehouse_server.node.purge_deferral import DEFERRAL_S
 from statehouse_server.storage.compaction import NotEnoughSpaceError
 
+from tests.helpers.waiting import TIMEOUT_S
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
 
@@ -54,7 +55,7 @@ class Member:
     def prepare_backup(self):
         async def prepare():
             purging = asyncio.create_task(self.worker.clear_disk())
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 async for _ in self.worker.compact_pending(self.log.store.head.commit_ts):
                     pass
             purging.cancel()

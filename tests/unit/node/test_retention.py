@@ -14,6 +14,7 @@ from statehouse_server.core.system_records import Rule
 from statehouse_server.node import clock, clock_jumps, reclaimer, retention
 
 from tests.helpers.served_node import CallError, cursor, label, rule, serving
+from tests.helpers.waiting import TIMEOUT_S
 from tests.oracle.writing import Writer, system_operation, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
@@ -99,7 +100,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
             await server.commit(("a", "heartbeat", str(beat)))
         clock_offset_us = 2 * limits.DEDUP_WINDOW_US
         await server.commit(("a", "other", "1"))
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await reclaimed.wait()
         with store.view() as view:
             assert [event.commit_ts for event in view.events() if event] == [1, 51, 52]
@@ -122,7 +123,7 @@ async def _fall_behind(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "is_due", lambda *_, **__: is_due)
 
     async def wait_for_age(expected_days):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 age_s = server.node.status().retention_pass_age_s
                 if age_s is not None and age_s // 86_400 == expected_days:

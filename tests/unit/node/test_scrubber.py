@@ -15,6 +15,7 @@ from statehouse_server.node.scrubber import Scrubber
 from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.helpers.corruption import corrupt_largest_table, flip_bit
+from tests.helpers.waiting import TIMEOUT_S
 from tests.oracle.writing import write
 from tests.unit.recovery.stores import make_store
 
@@ -52,7 +53,7 @@ def test_corruption_is_reported_until_a_snapshot_replaces_it(tmp_path, monkeypat
         healthy.copy(tmp_path / "snapshot")
     with closing(make_store(tmp_path / "own", write("k", b"1"))) as store:
         store.copy(tmp_path / "flushed")
-        asyncio.run(asyncio.wait_for(scenario(store), 30))
+        asyncio.run(asyncio.wait_for(scenario(store), TIMEOUT_S))
 
 
 def test_corrupt_manifest_and_missing_table_are_found(tmp_path):

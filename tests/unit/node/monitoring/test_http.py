@@ -8,6 +8,7 @@ from statehouse_server.node.monitoring import http
 from statehouse_server.node.monitoring.http import HttpServer, Page
 
 from tests.helpers.certificates import CertificateAuthority
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def broken():
@@ -27,7 +28,7 @@ async def serving(*security):
     port = await server.bind("127.0.0.1", 0)
     await server.start(PAGES, public_paths=["/livez"])
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT_S):
             yield server, port
     finally:
         server.stop()

@@ -14,6 +14,8 @@ from statehouse_server.rpc.backpressure.scheduler import (
     Pacer,
 )
 
+from tests.helpers.waiting import TIMEOUT_S
+
 
 class Clock:
     """A clock that advances only with simulated work and sleeps."""
@@ -187,7 +189,7 @@ def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
         ]
         await asyncio.sleep(0.05)
         first.pause()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*tasks)
         assert sorted(order) == list(range(19))
 
@@ -204,7 +206,7 @@ def test_a_cancelled_read_passes_its_turn_on():
         first.pause()
         # The second read is cancelled just as it is granted its turn.
         tasks[0].cancel()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await tasks[1]
         third.pause()
         assert await first.resume()

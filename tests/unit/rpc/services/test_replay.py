@@ -9,6 +9,7 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import CLIENT, drain, fork, label, operation, run, serving
+from tests.helpers.waiting import TIMEOUT_S
 
 AGENT = {"namespace": "ns", "agent_id": "a"}
 
@@ -166,7 +167,7 @@ def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
                 while not (await watcher.read()).events:
                     pass  # A keepalive.
             # Each waits for the next commit; commits and reads must get through in between.
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 for number in range(1, 6):
                     await node.commit(("a", "k", str(number)))
                     await node.call("state", "Get", namespace="ns", agent_id="a", key="k")

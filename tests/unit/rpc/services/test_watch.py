@@ -16,6 +16,7 @@ from statehouse_server.rpc.services.events import EventScope
 
 from tests.helpers.served_node import run, serving
 from tests.helpers.suspension import until_suspended_in
+from tests.helpers.waiting import TIMEOUT_S
 
 WATCHERS = 40
 
@@ -173,7 +174,7 @@ def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
 
             async def first_events(scope, applied):
                 stream = hub.follow(scope, applied, applied=applied, stale=False)
-                async with aclosing(stream), asyncio.timeout(60):
+                async with aclosing(stream), asyncio.timeout(TIMEOUT_S):
                     async for message in stream:
                         events = state_pb2.ReplayResponse.FromString(message).events
                         if events:

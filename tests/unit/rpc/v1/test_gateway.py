@@ -10,6 +10,7 @@ from statehouse_server.rpc.v1.values import NESTING_MAX
 
 from tests.helpers.served_node import CallError, fork, label, run, serving
 from tests.helpers.suspension import until_suspended_in
+from tests.helpers.waiting import TIMEOUT_S
 
 Code = grpc.StatusCode
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -431,7 +432,7 @@ def test_expired_transactions_are_swept(tmp_path, monkeypatch):
             abandoned = await begin(node, timeout_ms=1000)
             await write(node, abandoned, "k", {"x": "y" * 50})
             txn_id = await begin(node)
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not await is_accepted(node, txn_id):
                     await asyncio.sleep(0.01)
 
