@@ -2,8 +2,9 @@
 
 Long reads are time-sliced: one runs for a turn of about 2 ms, then yields to every other call.
 While commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the
-time, so that reading the whole history has little effect on writers. Users take turns in
-round-robin order, and share that tenth equally, so a user gains nothing by starting more reads.
+time, so that reading the whole history has little effect on writers. What reads leave of that tenth
+is saved, up to 3 s, so an occasional long one does not wait. Users take turns in round-robin
+order, and share that tenth equally, so a user gains nothing by starting more reads.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ THROTTLE_AFTER_S: Final = 0.2
 """CPU time after which a read is throttled, by default."""
 THROTTLE_FACTOR: Final = 9.0
 THROTTLE_S_MAX: Final = 1.0
+_SAVED_S_MAX: Final = 3.0
+"""Enough CPU time for a first search, such as a new leader's, to index about 20,000 texts."""
 KEEPALIVE_INTERVAL_S: Final = 0.5
 """The longest interval between messages to a client, which times out after 5 s."""
 _COMMIT_CREDIT_RATIO: Final = 0.5
@@ -69,6 +72,8 @@ class Pacer:
         self._throttle_until_s = -math.inf
         self._paused_until_s: dict[Account, float] = {}
         """When the pauses of each throttled user end."""
+        self._saved_s = 0.0
+        """The CPU time that throttled reads were entitled to, and have not used."""
         self._commit_credit_s = 0.0
         self._unscheduled_s = 0.0
 
@@ -183,7 +188,7 @@ class Pacer:
         A user's pauses accumulate. They also leave time for the turns of other throttled users.
         """
         now_s = self.now_s()
-        if not self.is_busy():
+        if not self.is_busy() or self._spend_saved(cpu_used_s, now_s):
             return now_s
         account = self._response_budget.account()
         paused = {user: end_s for user, end_s in self._paused_until_s.items() if end_s > now_s}
@@ -193,6 +198,16 @@ class Pacer:
         self._paused_until_s = paused
         self._throttle_until_s = max(self._throttle_until_s, until_s)
         return until_s
+
+    def _spend_saved(self, cpu_used_s: float, now_s: float) -> bool:
+        """Pay for a turn with saved time, if there is enough."""
+        idle_s = max(now_s - cpu_used_s - self._throttle_until_s, 0.0)
+        self._throttle_until_s = max(self._throttle_until_s, now_s)
+        self._saved_s = min(self._saved_s + idle_s / (THROTTLE_FACTOR + 1), _SAVED_S_MAX)
+        if self._saved_s <= cpu_used_s:
+            return False
+        self._saved_s -= cpu_used_s
+        return True
 
 
 class LongRead:

@@ -47,6 +47,12 @@ def clock(monkeypatch):
     return Clock(monkeypatch)
 
 
+@pytest.fixture
+def nothing_saved(monkeypatch):
+    """As beside reads that never end."""
+    monkeypatch.setattr(scheduler, "_SAVED_S_MAX", 0.0)
+
+
 def pacer_of(clock, *, busy):
     return Pacer(lambda: busy, ResponseBudget(print), now_s=clock, cpu_time_s=clock)
 
@@ -79,7 +85,7 @@ def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
     asyncio.run(scenario())
 
 
-def test_read_is_throttled_only_after_its_initial_allowance(clock):
+def test_read_is_throttled_only_after_its_initial_allowance(clock, nothing_saved):
     cpu_used_s = THROTTLE_AFTER_S / 4.9
     asyncio.run(read(pacer_of(clock, busy=True), clock, 5, cpu_used_s))
     assert clock.pauses_s == []
@@ -93,12 +99,29 @@ def test_throttled_read_pauses_for_half_of_its_run_time(clock):
     assert sum(clock.slept_s) == pytest.approx(0.15 / 2, abs=0.003)
 
 
+def test_an_occasional_long_read_does_not_wait_but_endless_ones_get_a_tenth(clock):
+    pacer = pacer_of(clock, busy=True)
+
+    def duration_s(cpu_s):
+        started_s = clock.now_s
+        asyncio.run(read(pacer, clock, round(cpu_s / 0.01), 0.01))
+        return clock.now_s - started_s
+
+    # It still waits for the commits in flight, half as long as it runs.
+    assert duration_s(3) == pytest.approx(4.5, rel=0.02)
+    assert duration_s(10) == pytest.approx(100, rel=0.1)
+    assert duration_s(3) > 25
+    clock.now_s += 3600
+    assert duration_s(3) == pytest.approx(4.5, rel=0.02)
+    assert duration_s(3) > 20, "an hour saves no more than half a minute"
+
+
 def test_no_throttling_without_commits(clock):
     asyncio.run(read(pacer_of(clock, busy=False), clock, 100, THROTTLE_AFTER_S))
     assert clock.slept_s == []
 
 
-def test_throttling_pauses_add_up_to_a_maximum(clock):
+def test_throttling_pauses_add_up_to_a_maximum(clock, nothing_saved):
     async def scenario():
         pacer = pacer_of(clock, busy=True)
         reads = [pacer.start(throttle_after_s=0) for _ in range(50)]
@@ -114,7 +137,7 @@ def test_throttling_pauses_add_up_to_a_maximum(clock):
     asyncio.run(scenario())
 
 
-def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
+def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock, nothing_saved):
     pacer = pacer_of(clock, busy=True)
 
     async def scenario():
@@ -231,7 +254,7 @@ def test_user_with_many_reads_does_not_delay_the_read_of_another(clock):
 
 
 @pytest.mark.parametrize("others", [1, 16])
-def test_throttled_users_share_a_tenth_of_the_time_equally(clock, others):
+def test_throttled_users_share_a_tenth_of_the_time_equally(clock, nothing_saved, others):
     budget, turn_s, turns = ResponseBudget(print), 0.0005, {"ada": 0, "eve": 0}
     pacer = Pacer(lambda: True, budget, now_s=clock, cpu_time_s=clock)
     due = [(0.0, user) for user in ["eve"] * others + ["ada"]]
