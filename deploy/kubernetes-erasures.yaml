@@ -23,7 +23,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: erasures
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           command: [statehousectl, erasures, --follow, "$(BACKUP_PREFIX)/erasures"]
           env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/backup.toml}]
           envFrom: [{secretRef: {name: statehouse-bucket}}]

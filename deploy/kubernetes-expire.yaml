@@ -24,7 +24,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: expire
-              image: statehouse:0.17.0
+              image: statehouse:0.18.0
               command: [statehousectl, expire, --yes, --scheduled, --idle, 90d]
               env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/expiry.toml}]
               resources: {requests: {cpu: 250m, memory: 512Mi}}

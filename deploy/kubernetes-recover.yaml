@@ -17,7 +17,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: recover
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           # The old directory is kept beside the new one. A repeated run finishes an interrupted one.
           command:
             - sh

@@ -24,7 +24,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           # Set the newest backup's name; it finds the earlier ones that it needs.
           # The secret's keys must be allowed to read and list.
           command:

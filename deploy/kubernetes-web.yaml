@@ -38,7 +38,7 @@ spec:
           labelSelector: {matchLabels: {app: statehouse-gateway}}
       containers:
         - name: gateway
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           command:
             - statehousectl
             - serve
@@ -110,7 +110,7 @@ spec:
           labelSelector: {matchLabels: {app: statehouse-console}}
       containers:
         - name: console
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           command:
             - statehousectl
             - console

@@ -75,7 +75,7 @@ spec:
           labelSelector: {matchLabels: {app: statehouse}}
       containers:
         - name: statehoused
-          image: statehouse:0.17.0
+          image: statehouse:0.18.0
           ports:
             - {name: clients, containerPort: 50051}
             - {name: fast-path, containerPort: 52051}
