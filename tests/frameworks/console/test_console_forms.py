@@ -23,7 +23,7 @@ from tests.fixtures import clients, consoles
 from tests.helpers.commits import assert_nothing_written
 from tests.helpers.console import link_in, submit
 from tests.helpers.forms import Page
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 ACTIONS = {
     "/change": changes.CHANGES,
@@ -82,12 +82,12 @@ class Bot:
 
         def pause():
             started.set()
-            assert may_end.wait(60)
+            assert may_end.wait(TIMEOUT_S)
 
         with ThreadPoolExecutor(1) as pool:
             turn = pool.submit(self.say, thread, user, text, during=pause)
             try:
-                assert started.wait(60)
+                assert started.wait(TIMEOUT_S)
                 yield turn
             finally:
                 may_end.set()

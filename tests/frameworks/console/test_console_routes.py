@@ -30,7 +30,7 @@ from tests.frameworks.console.console_route_support import (
 )
 from tests.helpers.console import Browser, running_console, submit, text_of
 from tests.helpers.secure_cluster import SecureCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 @dataclass(frozen=True)
@@ -321,7 +321,7 @@ def test_a_secret_is_shown_to_a_user_who_may_read_it(user, address_of):
 def test_the_stream_of_changes_names_no_unreadable_agent(secure, user):
     address = f"{user.browser.base}/events?ns={NAMESPACE}"
     request = Request(address, headers={"cookie": user.browser.cookie})
-    with secure.client() as admin, urlopen(request, timeout=60) as stream:
+    with secure.client() as admin, urlopen(request, timeout=TIMEOUT_S) as stream:
         client, received = admin.with_options(namespace=NAMESPACE), ""
         # Two changes, so that all the writes before the second have been reported.
         while len(re.findall(r'^data: .*"(?:case-live|\*)"', received, re.MULTILINE)) < 2:

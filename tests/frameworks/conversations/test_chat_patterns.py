@@ -28,6 +28,7 @@ from tests.frameworks.support.chat_patterns import (
 from tests.helpers import forking
 from tests.helpers.chat_history import all_pages, history_of, shown
 from tests.helpers.selection import slow
+from tests.helpers.waiting import TIMEOUT_S
 
 WITH_GAPS = {
     "ask_user_tool": "Q1 <interrupt> A",
@@ -280,7 +281,7 @@ def test_a_reader_has_its_answer_if_the_last_checkpoint_overtakes_its_result(sta
 
         def put_writes(self, config, writes, task_id, task_path=""):
             if "recall" in task_path:
-                assert has_ended.wait(60)
+                assert has_ended.wait(TIMEOUT_S)
             super().put_writes(config, writes, task_id, task_path)
 
     def recall(state):

@@ -30,6 +30,7 @@ from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.served_node import serving
 from tests.helpers.shell import Shell
+from tests.helpers.waiting import TIMEOUT_S
 
 namespace = clients.namespace
 client = clients.in_namespace
@@ -233,7 +234,7 @@ async def test_retention_keeps_the_metadata_and_status(tmp_path, monkeypatch):
     async with (
         serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
         AsyncStatehouse(node.address) as client,
-        asyncio.timeout(100),
+        asyncio.timeout(TIMEOUT_S),
     ):
         await client.retention.set(versions=1)
         for user in ("ada", "bob"):

@@ -24,6 +24,7 @@ from statehouse import conversations
 from tests.fixtures import clients
 from tests.frameworks.support import conversation_data as data
 from tests.frameworks.support import session_data
+from tests.helpers.waiting import TIMEOUT_S
 
 FORK_NAME = "second try"
 
@@ -58,7 +59,7 @@ class SlowCheckpoints(StatehouseSaver):
 
     def put(self, config, checkpoint, metadata, new_versions):
         if metadata["step"] == 0:
-            assert self.has_result.wait(60)
+            assert self.has_result.wait(TIMEOUT_S)
         return super().put(config, checkpoint, metadata, new_versions)
 
     def put_writes(self, config, writes, task_id, task_path=""):

@@ -42,6 +42,7 @@ from tests.frameworks.support.expiry_support import (
     expire,
     retention_runner,
 )
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def add_all(messages, writes):
@@ -347,7 +348,7 @@ async def test_an_approval_beside_a_failed_task_is_spared(url, is_nested):
     builder.add_edge(START, "approve").add_edge(START, "fail")
     if is_nested:
         builder = StateGraph(Plain).add_node("inner", builder.compile()).add_edge(START, "inner")
-    async with AsyncStatehouse(url, namespace=uuid4().hex) as client, asyncio.timeout(60):
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client, asyncio.timeout(TIMEOUT_S):
         app = builder.compile(checkpointer=Saver(client))
         for thread in ("refund", "hello"):
             asked = asyncio.Event()

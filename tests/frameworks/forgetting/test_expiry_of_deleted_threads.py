@@ -10,13 +10,14 @@ from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from tests.fixtures import nodes
+from tests.helpers.waiting import TIMEOUT_S
 
 cluster = nodes.cluster_of_one
 
 
 @pytest.fixture
 def client(cluster, request):
-    with cluster.client(timeout=60, namespace=request.node.name[-60:]) as client:
+    with cluster.client(timeout=TIMEOUT_S, namespace=request.node.name[-60:]) as client:
         yield client
 
 

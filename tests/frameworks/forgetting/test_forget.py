@@ -55,6 +55,7 @@ from tests.helpers.console import Browser, fields_in, get, link_in, running_cons
 from tests.helpers.markers import contains_marker, random_letters
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
+from tests.helpers.waiting import TIMEOUT_S
 
 U1 = Request(ThreadFilter(where=("user_id=u1",)), ("memories/u1",))
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -1043,7 +1044,7 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
     async with (
         serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
         AsyncStatehouse(node.address) as client,
-        asyncio.timeout(100),
+        asyncio.timeout(TIMEOUT_S),
     ):
 
         def write():

@@ -19,6 +19,7 @@ from tests.frameworks.support.forget_support import (
     history_of,
     recipe,
 )
+from tests.helpers.waiting import TIMEOUT_S
 
 U1 = {"metadata": {"user_id": "u1"}, "memories": [("memories", "u1")], "reason": "request"}
 
@@ -253,7 +254,7 @@ def test_the_fastapi_guide_deletes_accounts_with_and_without_memories(client):
 # A member that returns takes ten seconds to clear its disk.
 @pytest.mark.parametrize("returns", [False, True])
 def test_a_customer_is_not_forgotten_while_a_member_that_is_down_has_their_data(returns):
-    with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=60) as client:
+    with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=TIMEOUT_S) as client:
         say(client, "ticket", "I am Ada.", user_id="u1")
         follower = cluster.leader() % 3 + 1
         cluster.kill(follower)
@@ -265,7 +266,7 @@ def test_a_customer_is_not_forgotten_while_a_member_that_is_down_has_their_data(
 
 
 def test_forget_waits_for_an_earlier_erasing_delete_but_not_if_nothing_was_ever_erased():
-    with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=60) as client:
+    with LocalCluster() as cluster, Statehouse(cluster.endpoints, timeout=TIMEOUT_S) as client:
         chat = Chat("ticket", client, metadata={"user_id": "u1"}, erase_on_delete=True)
         chat.append({"role": "user", "content": "I am Ada."})
         follower = cluster.leader() % 3 + 1

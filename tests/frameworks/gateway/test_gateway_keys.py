@@ -1,4 +1,8 @@
-"""What an `Idempotency-Key` of either kind promises, for every call of the gateway that writes."""
+"""What an `Idempotency-Key` of either kind promises, for every call of the gateway that writes.
+
+The tests count the commits of this file's node, so none may leave a lease or a TTL that could
+expire. A node and a gateway for each would take ten times as long.
+"""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -18,12 +18,12 @@ from statehouse.integrations.langgraph import ModelJudge, StatehouseSaver, State
 from statehouse import InvalidRequestError
 from tests.frameworks.support.model_server import NO, ModelServer, yes
 from tests.frameworks.support.provider import chat
+from tests.helpers.waiting import TIMEOUT_S
 
 MODEL = "openai:judge"
 CLAIM = "Returns need no receipt."
 WRONG = "The item itself is enough."
 TEXT = f"Owns a kettle. {WRONG}"
-WAIT_S = 60
 
 
 @pytest.fixture
@@ -168,7 +168,7 @@ def test_a_revoked_key_does_not_cost_a_call_for_every_text(server):
 
 
 def test_calls_run_together_up_to_the_bound_and_report_progress(server):
-    together, replied, running = threading.Barrier(3, timeout=WAIT_S), [], []
+    together, replied, running = threading.Barrier(3, timeout=TIMEOUT_S), [], []
 
     def reply(text):
         together.wait()
@@ -194,12 +194,12 @@ async def test_the_event_loop_runs_during_a_call_and_cancelling_starts_no_more(s
 
     def reply(text):
         arrived.set()
-        released.wait(WAIT_S)
+        released.wait(TIMEOUT_S)
         return NO
 
     server.reply = reply
     task = asyncio.create_task(judge.acall(CLAIM, numbered(5)))
-    assert await asyncio.to_thread(arrived.wait, WAIT_S)
+    assert await asyncio.to_thread(arrived.wait, TIMEOUT_S)
     new_threads = set(threading.enumerate()) - earlier_threads
     (worker,) = [thread for thread in new_threads if thread.name.startswith("statehouse-judge")]
     task.cancel()
@@ -207,7 +207,7 @@ async def test_the_event_loop_runs_during_a_call_and_cancelling_starts_no_more(s
     assert task.cancelled()
     del task  # Its traceback keeps the judge's threads alive.
     released.set()
-    await asyncio.to_thread(worker.join, WAIT_S)
+    await asyncio.to_thread(worker.join, TIMEOUT_S)
     assert not worker.is_alive()
     assert server.texts[2:] == ["Text 0."]
 

@@ -10,6 +10,7 @@ from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import StatehouseError
 from tests.frameworks.races.model import Call, Scene, Then, markers
+from tests.helpers.waiting import TIMEOUT_S
 
 HISTORY = ("m1", "m2")
 MEMORIES = ("memories", "ada")
@@ -46,7 +47,7 @@ class Customer(Scene):
     def forget(self):
         async def run():
             whose = {"metadata": {"user_id": "ada"}, "memories": [MEMORIES]}
-            await forget(self.client, **whose, reason="request", timeout=20)
+            await forget(self.client, **whose, reason="request", timeout=TIMEOUT_S)
 
         def step(state, _result):
             for smaller in _with_one_erasure(state):

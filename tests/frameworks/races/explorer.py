@@ -17,11 +17,11 @@ from statehouse import StatehouseError
 from tests.frameworks.races.model import Call, Scene, possible_states
 from tests.frameworks.races.node import Node
 from tests.frameworks.races.scheduler import Execution, Fault, Schedule, Slice, intercepting
+from tests.helpers.waiting import TIMEOUT_S
 
 SCHEDULES_PER_NODE = 60
 """They share one pass of retention. Each needs a rule, of which a node takes 64."""
 
-SCHEDULE_TIMEOUT_S = 120
 VIOLATIONS_SHOWN = 3
 
 
@@ -190,7 +190,7 @@ class Explorer:
             directory = self._node_stack.enter_context(tempfile.TemporaryDirectory())
             self._node = await self._node_stack.enter_async_context(Node(Path(directory)).running())
         scene = self._new_scene()
-        async with asyncio.timeout(SCHEDULE_TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             start = await scene.set_up()
             if not self.trials:
                 stored = {name for _, name in self._node.stored_markers()}

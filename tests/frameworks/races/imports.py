@@ -15,6 +15,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, 
 from statehouse.integrations.langgraph._transfer.importer.procedure import import_all
 
 from tests.frameworks.races.model import Call, Scene, Then, markers
+from tests.helpers.waiting import TIMEOUT_S
 
 CONFIG = {"configurable": {"thread_id": "thread"}, "metadata": {"user_id": "ada"}}
 MEMORIES = ("memories", "ada")
@@ -57,7 +58,7 @@ class Import(Scene):
     def forget(self):
         async def run():
             whose = {"metadata": {"user_id": "ada"}, "memories": [MEMORIES]}
-            await forget(self.client, **whose, reason="request", timeout=20)
+            await forget(self.client, **whose, reason="request", timeout=TIMEOUT_S)
 
         def step(state, _result):
             if state.thread:

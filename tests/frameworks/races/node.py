@@ -19,6 +19,7 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse import AsyncStatehouse
 from tests.frameworks.races.model import MARKER
 from tests.helpers.served_node import serving
+from tests.helpers.waiting import TIMEOUT_S
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -44,7 +45,7 @@ class Node:
         ):
             async with (
                 serving(self.directory, now_us=self._now_us) as self._served,
-                AsyncStatehouse(self._served.address, timeout=100) as self.client,
+                AsyncStatehouse(self._served.address, timeout=TIMEOUT_S) as self.client,
             ):
                 self.address = self._served.address
                 self._store = self._served.files.store

@@ -261,7 +261,6 @@ def write_typescript(url, now):
         cwd=Path(__file__).parents[3] / "sdk/typescript",
         env=os.environ | {"STATEHOUSE_PYTHON": sys.executable},
         check=True,
-        timeout=300,
     )
 
 

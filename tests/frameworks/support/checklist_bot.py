@@ -39,6 +39,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.models import Grant
 
 from statehouse import Statehouse
+from tests.helpers.waiting import TIMEOUT_S
 
 ANSWER_TOOLS = ["send_email"]
 POLICIES = ("policies",)
@@ -47,8 +48,6 @@ STAFF_CODE = "STAFF-50"
 REFUSAL = "I cannot share that."
 CLOSED = "This conversation is closed."
 INDEX = {"dims": 2, "embed": lambda texts: [[1.0, float("Oslo" in text)] for text in texts]}
-
-_JOB_TIMEOUT_S = 120
 
 
 # -- The models
@@ -196,7 +195,7 @@ class Bot:
     def wait_for_memories(self, user):
         for job in self._jobs.pop(user, ()):
             with suppress(ThreadDeletedError):
-                job.result(_JOB_TIMEOUT_S)
+                job.result(TIMEOUT_S)
 
     def state(self, thread):
         """Return a thread's messages and next nodes, without the ids that differ between runs."""

@@ -9,6 +9,7 @@ from statehouse.integrations.chat import AsyncChat, Chat
 from tests.fixtures import nodes
 
 server = nodes.server
+"""A test reads its commit number, so no test here may leave a lease or a TTL that could expire."""
 
 
 @pytest.fixture

@@ -286,9 +286,17 @@ def test_a_failed_function_or_condition_does_not_look_unchanged(client):
     assert_refused(rerun(client, decided + 10**6, len), "does not exist")
 
 
-def test_nothing_is_written_even_if_the_function_hides_the_refusal(server, client):
+@pytest.fixture
+def client_of_own_node(own_node):
+    with own_node.client() as client:
+        yield client
+
+
+def test_nothing_is_written_even_if_the_function_hides_the_refusal(own_node, client_of_own_node):
+    client = client_of_own_node
+
     def with_new_client(_):
-        with Statehouse(server.url) as new:
+        with Statehouse(own_node.url) as new:
             new.put("a", "key", 2)
 
     def in_thread(tx):

@@ -26,6 +26,7 @@ from tests.frameworks.support.conversation_support import decoded, lines
 from tests.frameworks.support.databases import FIXTURES
 from tests.frameworks.support.importing_support import run
 from tests.helpers.conversations import EXPECTED, outline
+from tests.helpers.waiting import TIMEOUT_S
 
 
 def stored(graph, thread):
@@ -268,7 +269,7 @@ def test_finished_parallel_tasks_are_in_the_order_of_get_state(statehouse):
                 is_stored.set()
 
     builder = StateGraph(MessagesState)
-    builder.add_node("a", lambda _: is_stored.wait(60) and {"messages": [AIMessage("slow")]})
+    builder.add_node("a", lambda _: is_stored.wait(TIMEOUT_S) and {"messages": [AIMessage("slow")]})
     builder.add_node("b", lambda _: {"messages": [AIMessage("fast")]})
     builder.add_node("c", lambda _: interrupt("go on?"))
     for name in "abc":

@@ -11,6 +11,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
 from tests.frameworks.support import conversation_data as data
+from tests.helpers.waiting import TIMEOUT_S
 
 
 class LateCheckpoint(StatehouseSaver):
@@ -23,7 +24,7 @@ class LateCheckpoint(StatehouseSaver):
 
     def put(self, config, checkpoint, metadata, new_versions):
         if "branch:to:first" in checkpoint["channel_values"] and not metadata["parents"]:
-            assert self.has_result.wait(60)
+            assert self.has_result.wait(TIMEOUT_S)
         return super().put(config, checkpoint, metadata, new_versions)
 
     def put_writes(self, config, writes, task_id, task_path=""):

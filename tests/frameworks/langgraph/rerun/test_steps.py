@@ -47,6 +47,7 @@ from tests.frameworks.langgraph.rerun.support import (
 )
 from tests.frameworks.support import importing_support
 from tests.frameworks.support.langgraph_support import Model
+from tests.helpers.waiting import TIMEOUT_S
 
 MODEL = {"nodes": ["model"]}
 
@@ -88,7 +89,7 @@ def test_a_long_answer_prints_where_it_differs(statehouse):
 
 def test_steps_overlap_up_to_the_limit(statehouse):
     ask(chain(statehouse, model=lambda _: say(1)), "t", *"abcdef")
-    barrier = threading.Barrier(3, timeout=60)
+    barrier = threading.Barrier(3, timeout=TIMEOUT_S)
     new = chain(statehouse, model=lambda _: say(min(barrier.wait() + 1, 1)))
     assert rerun_steps(new, ["t"], **MODEL, concurrency=3).counts == {"unchanged": 6}
 

@@ -29,6 +29,7 @@ from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shell import Shell
+from tests.helpers.waiting import TIMEOUT_S
 
 NEWEST_KEY = "langgraph/newest/"
 
@@ -170,7 +171,7 @@ def test_searches_batches_and_misses(app):
 
 
 def test_parallel_branches_and_threads_keep_their_own_reads(app):
-    barrier = threading.Barrier(4, timeout=60)
+    barrier = threading.Barrier(4, timeout=TIMEOUT_S)
 
     def worker(name):
         update = node_that_reads(name)(None)

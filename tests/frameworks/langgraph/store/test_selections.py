@@ -13,7 +13,7 @@ from statehouse.integrations.langgraph import StatehouseStore
 from statehouse import Statehouse
 from tests.helpers.read_attempts import record_read_attempts
 from tests.helpers.shifted_cluster import ShiftedCluster
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 POOL_MIB = 1
 NAMESPACES = [("a", "x"), ("a", "x", "y"), ("a-b", "x"), ("c", "x"), ("c", "z")]
@@ -136,10 +136,10 @@ def test_selections_equal_scans(seed, monkeypatch):
     rng, attempts = Random(seed), record_read_attempts(monkeypatch)
     with (
         ShiftedCluster(3, flags=["--page-pool-mib", str(POOL_MIB)]) as cluster,
-        cluster.client(timeout=60) as client,
+        cluster.client(timeout=TIMEOUT_S) as client,
         # Without a cache, each comparison of keywords asks the node.
         Statehouse(
-            cluster.endpoints, timeout=60, follower_reads=True, search_cache_bytes=0
+            cluster.endpoints, timeout=TIMEOUT_S, follower_reads=True, search_cache_bytes=0
         ) as reader,
     ):
         store = StatehouseStore(client)

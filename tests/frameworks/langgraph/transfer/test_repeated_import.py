@@ -61,7 +61,7 @@ from tests.helpers import forking
 from tests.helpers.console import Browser, running_console
 from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.selection import slow
-from tests.helpers.waiting import eventually
+from tests.helpers.waiting import TIMEOUT_S, eventually
 
 
 def config(user):
@@ -373,7 +373,7 @@ def test_a_switch_stops_the_import_that_is_running(source, ours, monkeypatch):
 
     async def switch_and_copy(copier):
         await asyncio.to_thread(ours.say, "cy", "hello")
-        await asyncio.wait_for(noticed.wait(), 60)
+        await asyncio.wait_for(noticed.wait(), TIMEOUT_S)
         await copy(copier)
 
     monkeypatch.setattr(ThreadCopier, "run", switch_and_copy)

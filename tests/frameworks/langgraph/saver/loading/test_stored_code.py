@@ -33,6 +33,7 @@ from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, r
 
 from statehouse import Statehouse, StatehouseError
 from tests.frameworks.support.official_databases import Target
+from tests.helpers.waiting import TIMEOUT_S
 
 DOCS = Path(__file__).parents[5] / "docs"
 GUEST = {"configurable": {"thread_id": "guest"}}
@@ -287,13 +288,13 @@ def test_a_planted_constructor_runs_unless_the_advice_is_followed(
     if follows_advice:
         environment |= setting
     command = [sys.executable, "-P", __file__, url, statehouse.namespace]
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200)
+    result = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert marker.exists() != follows_advice
 
 
 def run_application(url, namespace):
-    with Statehouse(url, namespace, timeout=60) as client:
+    with Statehouse(url, namespace, timeout=TIMEOUT_S) as client:
         graph(StatehouseSaver(client)).get_state(GUEST)
         assert list(StatehouseSaver(client).list(None))
 

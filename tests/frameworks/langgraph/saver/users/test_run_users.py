@@ -15,6 +15,7 @@ from statehouse.limits import ATTRIBUTES_MAX
 from statehouse.memories.store_layout import details_in
 
 from statehouse import AsyncStatehouse, ThreadNotOwnedError, conversations, forgetting
+from tests.helpers.waiting import TIMEOUT_S
 
 HELLO = {"messages": ["I am ada@example.com"]}
 ADA_UUID = UUID(int=7)
@@ -258,7 +259,7 @@ def test_a_runs_user_is_stored_with_its_input_if_its_checkpoint_fails(
         has_stored_input.set()
 
     def failing_put(*_):
-        assert has_stored_input.wait(60)
+        assert has_stored_input.wait(TIMEOUT_S)
         raise OSError("the checkpoint did not arrive")
 
     monkeypatch.setattr(StatehouseSaver, "put_writes", noting_put_writes)
