@@ -76,8 +76,9 @@ def send_all(gateway, requests):
 
 
 def state_of(db):
-    rows = ((agent, row) for agent in db.list_agents() for row in db.scan_prefix(agent, ""))
-    return db.list_agents(), [(agent, row.key, row.commit_ts) for agent, row in rows]
+    agents = db.list_agents()
+    rows = ((agent, row) for agent in agents for row in db.scan_prefix(agent, ""))
+    return agents, [(agent, row.key, row.commit_ts) for agent, row in rows]
 
 
 def commits_of(db, action):
