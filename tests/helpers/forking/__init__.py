@@ -50,7 +50,7 @@ _COMMAND_LINE_BYTES = 8192
 is_enabled = False
 """The plugin sets this for each test."""
 _directory = Path()
-"""Has a socket for each module that can be forked, and the directory `commands`."""
+"""Has a socket for each module that can be forked, the `commands`, and compiled templates."""
 _owner_pid = 0
 _adoption_lock = threading.Lock()
 
@@ -161,7 +161,7 @@ def _start_preloader(programs: tuple[str, ...], modules: tuple[str, ...]) -> Ite
         room = " " * _COMMAND_LINE_BYTES
         command = [sys.executable, "-P", _HERE / "preloader.py", str(listener.fileno())]
         process = subprocess.Popen(
-            [*command, ",".join(modules), room],
+            [*command, ",".join(modules), _directory, room],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],

@@ -1,6 +1,6 @@
 """Imports modules once, and then forks a Python program for each request of launcher.py.
 
-usage: python -P preloader.py LISTENER_DESCRIPTOR MODULE,... ROOM
+usage: python -P preloader.py LISTENER_DESCRIPTOR MODULE,... CACHE_DIRECTORY ROOM
 
 Each fork has an intermediate parent. That exits, so that the test adopts the fork, or else reports
 the fork's exit code to the launcher. The preloader exits when its standard input is closed.
@@ -40,6 +40,14 @@ def _import_all(modules):
     gc.enable()
 
 
+def _share_compiled_templates(directory):
+    """Otherwise each console would compile those of its pages again."""
+    if console := sys.modules.get("statehouse.console.request_context"):
+        from jinja2 import FileSystemBytecodeCache
+
+        console.TEMPLATES.bytecode_cache = FileSystemBytecodeCache(directory)
+
+
 def _inherited(pid, environment):
     """Return what a fork keeps from the preloader, and so must be the same for the launcher."""
     # Commands and nodes both set this themselves, and a command passes it on to its embedded node.
@@ -73,12 +81,13 @@ def _can_fork(request, own_settings):
         return False
 
 
-def _serve(listener, modules):
+def _serve(listener, modules, cache_directory):
     """Return only in a fork, with its request and standard streams."""
     own_settings = _inherited("self", os.environb)
     while listener in select.select([listener, sys.stdin], [], [])[0]:
         if modules:
             _import_all(modules)
+            _share_compiled_templates(cache_directory)
             modules = []
             signal.signal(signal.SIGCHLD, _reap)
         with listener.accept()[0] as connection:
@@ -195,4 +204,4 @@ def _run(request, descriptors):
 if __name__ == "__main__":
     # Ctrl-C is for pytest, which then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    _run(*_serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2].split(",")))
+    _run(*_serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2].split(","), sys.argv[3]))
