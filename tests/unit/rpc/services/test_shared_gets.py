@@ -125,6 +125,23 @@ async def test_gets_of_one_poll_share_a_barrier_and_a_view(node, admin, ada, bob
 
 
 @with_three_users
+async def test_commits_of_one_poll_are_submitted_after_all_were_read(
+    node, admin, ada, bob, monkeypatch
+):
+    """Otherwise the Raft thread takes them one by one, which costs a tenth more."""
+    order, receive, submit = [], Connection.data_received, node.node.submit
+    monkeypatch.setattr(Connection, "data_received", lambda *a: (order.append("read"), receive(*a)))
+    await admin.set_user("ada", "admin")
+    monkeypatch.setattr(node.node, "submit", lambda c: (order.append("submit"), submit(c)))
+    order.clear()
+    for client, client_id in ((admin, CLIENT), (ada, CLIENT[:-3] + b"ada")):
+        op_id = {"client_id": client_id, "sequence": next(_sequences)}
+        await client.send(commit={"op_id": op_id, "operations": [operation("a", "k", "2")]})
+    assert [await admin.outcome(), await ada.outcome()] == [b"", b""]
+    assert order == ["read", "read", "submit", "submit"]
+
+
+@with_three_users
 async def test_a_get_never_uses_a_barrier_that_began_before_it(node, admin, ada, bob, monkeypatch):
     await hold_gets(node, ada)
     node.consensus.confirms_reads = False  # Another node has been elected meanwhile.
