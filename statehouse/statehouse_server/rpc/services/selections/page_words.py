@@ -81,11 +81,13 @@ class _Postings:
         self._numbers.fromlist(numbers)
         self._number_starts.extend(accumulate(counts, initial=self._number_starts.pop()))
 
-    def of(self, term: bytes) -> list[int]:
+    def of(self, term: bytes, *, may_repeat: bool = True) -> list[int]:
         numbers: list[int] = []
         start, spaced = 0, b" " + term + b" "
         while start := self._terms.find(spaced, start) + 1:
             numbers += self._numbers_of(bisect_right(self._term_starts, start))
+            if not may_repeat:
+                break
         return numbers
 
     def containing(self, part: bytes) -> Iterator[Sequence[int]]:
@@ -125,6 +127,11 @@ class PageWords:
         rows_bytes = _ROW_BYTES * max(len(self._slots), len(self._rows))
         return _OVERHEAD_BYTES + rows_bytes + sum(each.size_bytes for each in postings)
 
+    @property
+    def _was_mended(self) -> bool:
+        """Until then, each row's slot is its own number."""
+        return self._rows is not self._slots
+
     def rows_with_substring(self, substring: str) -> list[int]:
         """The substring must have no ASCII punctuation."""
         return self._rows_in(set().union(*self._slots_by_token.containing(substring.encode())))
@@ -132,7 +139,7 @@ class PageWords:
     def rows_with(self, phrase: Phrase) -> list[int]:
         """Returns the row of each occurrence, in ascending order."""
         if len(phrase) == 1:
-            return self._rows_in(self._slots_by_stem.of(phrase[0]))
+            return self._rows_in(self._slots_by_stem.of(phrase[0], may_repeat=self._was_mended))
         starts: set[tuple[int, int]] = set()
         for number, stem in enumerate(phrase):
             pairs = zip(self._slots_by_stem.of(stem), self._places_by_stem.of(stem), strict=True)
@@ -142,7 +149,7 @@ class PageWords:
         return self._rows_in([slot for slot, _ in starts])
 
     def _rows_in(self, slots: Iterable[int]) -> list[int]:
-        if self._rows is self._slots:
+        if not self._was_mended:
             return sorted(slots)
         rows = sorted(picked(self._rows, slots))
         return rows[bisect_right(rows, _NONE) :]
