@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -55,7 +56,9 @@ def test_exit_without_close_finishes_an_erasure(directory):
         del client
         """
     run(directory, code)
-    os.kill(node_pid(directory), signal.SIGKILL)  # As when a container's first process exits.
+    # As when a container's first process exits. The node may already have stopped by itself.
+    with suppress(ProcessLookupError):
+        os.kill(node_pid(directory), signal.SIGKILL)
     eventually(lambda: not is_open(directory))
     assert not has_secret(directory)
 
